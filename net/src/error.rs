@@ -58,7 +58,7 @@ pub enum Error {
         /// The rejected operation: "created" or "removed".
         verb: &'static str,
     },
-    /// Containers are still connected.
+    /// The network cannot be removed because containers are still connected to it.
     #[error("network {name} has active endpoints ({users}): disconnect or remove them first")]
     NetworkInUse {
         /// The network's name.
@@ -198,7 +198,7 @@ pub enum Error {
     /// The rootless networking helper failed.
     #[error("{program} failed to connect containers to the network: {reason}")]
     Uplink {
-        /// The helper's name.
+        /// The name of the rootless networking program that failed: pasta or slirp4netns.
         program: &'static str,
         /// The helper's error message.
         reason: String,

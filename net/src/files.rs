@@ -291,12 +291,12 @@ pub(crate) fn list_directory(directory: &Path) -> Result<Vec<String>> {
         Err(failure) if failure.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(source) => return Err(read_error()(source).into()),
     };
-    let mut names = Vec::new();
+    let mut file_names = Vec::new();
     for entry in entries {
-        names.extend(entry.map_err(read_error())?.file_name().into_string().ok());
+        file_names.extend(entry.map_err(read_error())?.file_name().into_string().ok());
     }
-    names.sort();
-    Ok(names)
+    file_names.sort();
+    Ok(file_names)
 }
 
 #[cfg(test)]
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn queued_waiters_do_not_contend_for_network_lock() {
+    fn network_lock_stays_available_to_connects_while_disconnects_wait_in_their_queue() {
         let directory = tempfile::tempdir_in("/dev/shm").unwrap();
         let paths = NetPaths::new(directory.path(), directory.path());
         fs::create_dir(directory.path().join("net")).unwrap();

@@ -92,7 +92,7 @@ pub(super) fn handle_query(request: &[u8], zones: &Zones, rotation_offset: usize
         Some(records) if records.is_empty() && may_have_public_records(query, zones) => {
             match build_reply(&message, ResponseCode::NoError, records, transport) {
                 Outcome::Reply(fallback_response) => Outcome::Forward(message, Some(fallback_response)),
-                other => other,
+                other_outcome => other_outcome,
             }
         }
         Some(records) => build_reply(&message, ResponseCode::NoError, records, transport),
@@ -256,11 +256,11 @@ fn truncate_response(mut response: Message, size_limit: usize) -> Option<Vec<u8>
     let mut largest_fitting = response.to_vec().ok()?;
     let (mut fitting_count, mut oversized_count) = (0, answers.len());
     while oversized_count - fitting_count > 1 {
-        let count = usize::midpoint(fitting_count, oversized_count);
-        response.answers = answers.iter().take(count).cloned().collect();
+        let record_count = usize::midpoint(fitting_count, oversized_count);
+        response.answers = answers.iter().take(record_count).cloned().collect();
         match response.to_vec() {
-            Ok(bytes) if bytes.len() <= size_limit => (fitting_count, largest_fitting) = (count, bytes),
-            _ => oversized_count = count,
+            Ok(bytes) if bytes.len() <= size_limit => (fitting_count, largest_fitting) = (record_count, bytes),
+            _ => oversized_count = record_count,
         }
     }
     Some(largest_fitting)

@@ -94,8 +94,9 @@ impl RecordFile {
         self.records.entry(name.to_ascii_lowercase()).or_default();
     }
 
-    /// Replaces the records of `old_records` with those of `new_records`, and returns the changed answers. Addresses that other
-    /// owners added to a name remain, as does a name without addresses for which `should_keep` is true.
+    /// Removes the DNS records in `old_records` from this file, adds those in `new_records`, and returns the entries that changed. A name
+    /// keeps any addresses that are not in `old_records`. A name left without addresses is deleted unless `should_keep` returns true for
+    /// it.
     pub(crate) fn replace_records(
         &mut self,
         old_records: &Self,

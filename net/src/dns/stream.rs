@@ -58,20 +58,20 @@ impl Stream {
 
     /// Writes as much as the socket accepts now; returns whether anything was written.
     pub(super) fn flush(&mut self) -> std::io::Result<bool> {
-        let mut has_sent = false;
+        let mut sent_any_bytes = false;
         while !self.outgoing.is_empty() {
             match self.socket.write(&self.outgoing) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(bytes_sent) => {
                     self.outgoing.drain(..bytes_sent);
-                    has_sent = true;
+                    sent_any_bytes = true;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(has_sent)
+        Ok(sent_any_bytes)
     }
 
     /// Reads available data, up to one message, so that a flooding client cannot exhaust memory.

@@ -20,7 +20,7 @@ const TRACKED_MAX: usize = 256;
 /// Where non-local names are forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Upstream {
-    /// Nowhere: the container is on internal networks only, and its queries must not leave the host.
+    /// DNS queries are not forwarded. The container is attached only to internal networks, so its queries must not leave the host.
     None,
     /// These servers, in order. They are queried from the container's namespace, as they may be on one of its networks.
     Servers(Vec<SocketAddr>),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn dns_upstream_is_tried_last_for_queries_it_times_out_on() {
+    fn dns_server_with_repeated_timeouts_for_a_name_is_deprioritized_only_for_that_name() {
         let [primary, other] = ["10.0.0.1:53", "10.0.0.2:53"].map(|server| server.parse().unwrap());
         let [lame, resolvable] = [b'a', b'b'].map(|name| [&[0; 12][..], &[1, name, 0, 0, 1, 0, 1]].concat());
         let (mut health, now) = (UpstreamHealth::default(), Instant::now());

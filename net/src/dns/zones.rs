@@ -21,7 +21,8 @@ pub(super) struct Zones {
 struct CachedFile {
     path: PathBuf,
     stamp: Option<FileStamp>,
-    /// The metadata stamp that is used to detect changes to the record file's delta file.
+    /// The last observed file metadata of the file that holds incremental DNS record updates. A difference means that there are new updates
+    /// to read.
     delta_stamp: Option<FileStamp>,
     records: Option<RecordFile>,
 }
@@ -91,9 +92,9 @@ impl Zones {
     /// Whether a local name may also be a public domain.
     pub(super) fn shadows_public_domain(&self, name: &str) -> bool {
         let mut zones = self.files.iter().filter_map(|f| f.records.as_ref());
-        let is_known =
+        let is_local_name =
             self.links.contains_key(&name.to_ascii_lowercase()) || zones.any(|zone| zone.get(name).is_some());
-        is_known && name.contains('.') && may_be_public_domain(name) && !self.is_local_name(name)
+        is_local_name && name.contains('.') && may_be_public_domain(name) && !self.is_local_name(name)
     }
 
     /// Whether an address belongs to one of the networks.
@@ -104,7 +105,7 @@ impl Zones {
 
     /// Resolves an address to `NAME.NETWORK`, using only names that have no other address of its family.
     pub(super) fn reverse_lookup(&self, address: IpAddr) -> Option<String> {
-        let is_only_address = |answer: &Answer| {
+        let is_sole_ip = |answer: &Answer| {
             let mut same_family_addresses =
                 answer.addresses.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
             same_family_addresses.next() == Some(&address) && same_family_addresses.next().is_none()
@@ -112,8 +113,9 @@ impl Zones {
         self.files.iter().filter_map(|f| f.records.as_ref()).find_map(|zone| {
             zone.records
                 .iter()
-                .filter(|(name, answer)| is_only_address(answer) && !name.starts_with("tasks."))
-                // The file's writer may not have marked aliases; then the longest name is the most informative.
+                .filter(|(name, answer)| is_sole_ip(answer) && !name.starts_with("tasks."))
+                // For the PTR record, prefer a name that is not marked as an alias. The record file may not mark aliases at all, so break
+                // ties by the longest name, which is the most informative.
                 .max_by_key(|(name, answer)| (!answer.alias_of.contains(&address), name.len()))
                 .map(|(name, _)| format!("{name}.{}", zone.network))
         })

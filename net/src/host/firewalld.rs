@@ -1,8 +1,8 @@
 //! Adds bridges to firewalld's trusted zone, as Docker does. firewalld's table rejects traffic from links that are in
 //! no zone, and no other table can override that.
 //!
-//! Used after each change that may create a bridge, and when a network is removed. Invariant: a bridge that an
-//! administrator has put into a zone stays there.
+//! skep updates the firewalld zone after each network change that may create a bridge, and when a network is removed. A bridge that an
+//! administrator has assigned to a firewalld zone is never moved out of it.
 
 use std::time::Duration;
 

@@ -26,9 +26,9 @@ pub fn diagnose_proxy_ports(ports: &[u16]) -> Vec<Finding> {
                 "run `nft insert rule {chain_label} tcp dport {port} accept`, and add that to the firewall's files"
             ),
         };
-        let problem =
+        let blocked_port_message =
             format!("the firewall chain {chain_label} drops by default, and has no rule for the proxy's port {port}");
-        Some(Finding::new(problem, fix_hint))
+        Some(Finding::new(blocked_port_message, fix_hint))
     };
     ports.iter().filter_map(diagnose_port).collect()
 }

@@ -18,8 +18,8 @@ pub(crate) const FORWARDING: &str = "net/ipv4/ip_forward";
 /// The sysctl that enables IPv6 forwarding.
 pub(crate) const FORWARDING_IPV6: &str = "net/ipv6/conf/all/forwarding";
 
-/// Prefix of the marker file's line that lists existing links, by index so that a renamed link does not count as new.
-/// The other lines are sysctls.
+/// In the file that saves the host's original IP forwarding settings, the prefix of the line that lists the network interfaces that existed
+/// then. Interfaces are listed by index, so that a renamed one is not mistaken for a new one. All other lines name sysctls.
 const PRESENT: &str = "links ";
 
 /// The forwarding sysctl for an address family.
@@ -77,8 +77,8 @@ fn enabled_link_forwarding_sysctls(family: Family) -> Vec<String> {
         .collect()
 }
 
-/// Formats the marker file's line with the indices of the existing links. It is used to recognize links created later, on a host where new
-/// links would have forwarding enabled even without skep.
+/// Formats the list of current network interface indices, for the file that saves the host's IP forwarding settings. When the settings are
+/// restored, the list identifies interfaces created since. Those keep forwarding enabled if that was the host's default for new interfaces.
 fn format_existing_link_indices() -> Option<String> {
     let links = host_link_names().ok()?;
     let indices = links.iter().filter_map(|link| sys::link_index(link).ok()).map(|index| index.to_string());

@@ -42,7 +42,8 @@ pub(crate) fn blocks_forwarding() -> bool {
         && sys::read_legacy_filter_table().is_ok_and(|(policies, rules)| has_drop_policy(&rules, policies[FORWARD]))
 }
 
-/// Whether the policy at this offset is DROP and no rule mentions skep's bridges.
+/// Whether the iptables chain policy at byte `policy_offset` of the raw rule table is DROP, and no rule in the table names one of skep's
+/// bridge interfaces.
 fn has_drop_policy(rules: &[u8], policy_offset: u32) -> bool {
     let verdict_offset = policy_offset as usize + VERDICT_OFFSET;
     rules.get(verdict_offset..verdict_offset + 4).is_some_and(|verdict| verdict == DROP.to_ne_bytes())

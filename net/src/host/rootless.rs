@@ -1,10 +1,11 @@
 //! Rootless networking: a network namespace that stands in for the host's, which an unprivileged user cannot change.
 //!
-//! Bridges, rules and forwarding are set up in it as on the host in rootful mode. pasta or slirp4netns provides
-//! outbound connectivity. Published ports are forwarded by [`crate::ports::userland_proxy`].
+//! Bridges, firewall rules and IP forwarding are configured inside the rootless network namespace, the same way that rootful mode
+//! configures them on the host. pasta or slirp4netns provides outbound connectivity. Published ports are forwarded by
+//! [`crate::ports::userland_proxy`].
 //!
-//! Used by [`crate::Net`] for all that concerns the machine's own network. Invariant: the namespace outlives pasta or
-//! slirp4netns, which is restarted if necessary when the next container connects.
+//! In rootless mode, [`crate::Net`] uses this network namespace wherever it would use the host's. The namespace survives if pasta or
+//! slirp4netns exits, and that program is restarted when the next container connects to a network.
 
 use std::fs::{self, File};
 use std::io;
@@ -41,7 +42,8 @@ const HELPERS: [UplinkHelper; 2] = [
             "--quiet",
             "--config-net",
             "--ipv4-only",
-            // Otherwise pasta looks for an outbound interface, and fails to start if there is none.
+            // Pass `--interface=lo` so that pasta does not search for an outbound interface. It would fail to start on a host that has
+            // none.
             "--interface=lo",
             "--mac-addr=52:55:0a:00:02:02",
             "--address=10.0.2.100",
@@ -106,8 +108,9 @@ pub(crate) struct Uplink {
 impl Uplink {
     pub(crate) fn new(paths: &NetPaths) -> Self {
         let net_file_path = |name: &str| paths.run_root.join("net").join(name);
-        // Next to the run root, as in podman: AppArmor allows pasta to access only that location. Not in a directory owned by another user
-        // (/tmp), which may hold other users' namespaces.
+        // Put the namespace file in a `netns` directory next to skep's runtime directory, as podman does, because AppArmor lets pasta
+        // access only that location. Do not do so if the parent directory belongs to another user (such as `/tmp`), since it may hold other
+        // users' namespaces.
         let parent = paths.run_root.parent().filter(|parent| is_own(parent));
         let directory = parent.map_or_else(|| net_file_path("netns"), |parent| parent.join("netns"));
         let namespace = directory.join(paths.run_root.file_name().unwrap_or_default());
@@ -126,8 +129,8 @@ impl Uplink {
 
     /// The PID of the uplink helper, if it is running.
     pub(crate) fn helper_pid(&self) -> Option<i32> {
-        let helper = load::<HelperProcess>(&self.record).ok()??;
-        helper.is_alive().then_some(helper.pid)
+        let uplink_process = load::<HelperProcess>(&self.record).ok()??;
+        uplink_process.is_alive().then_some(uplink_process.pid)
     }
 
     /// Runs a closure inside the namespace.
@@ -193,7 +196,7 @@ impl Uplink {
 
     /// Waits until pasta or slirp4netns provides outbound connectivity.
     fn wait_until_ready(&self, program: &'static str, mut child: Child) -> Result<()> {
-        let uplink_error = |reason: String| Error::Uplink { program, reason };
+        let uplink_error = |failure_reason: String| Error::Uplink { program, reason: failure_reason };
         let pid = child.id().cast_signed();
         if let Some(start_ticks) = procfs::start_ticks(pid) {
             files::store_volatile(&self.record, &HelperProcess { pid, start_ticks })?;
@@ -234,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_has_net_admin_rights_and_last_log_line_skips_empty_lines() {
+    fn rootless_helpers_detect_cap_net_admin_and_read_last_nonempty_log_line() {
         assert!(!lacks_network_admin_rights());
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");

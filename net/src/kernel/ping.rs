@@ -46,22 +46,22 @@ pub(crate) fn ping_targets_within(
     // The standard library's `UdpSocket` works with any datagram-oriented socket.
     let socket = UdpSocket::from(Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?);
     set_dont_fragment(&socket)?;
-    let identity = std::process::id() as u16;
+    let icmp_echo_id = std::process::id() as u16;
     let large_payload_len = usize::try_from(mtu).unwrap_or(HEADERS).saturating_sub(HEADERS);
     let mut replies: BTreeMap<Ipv4Addr, ProbeReplies> = BTreeMap::new();
     for _ in 0..2 {
         for target in targets {
             let target_replies = replies.get(target).copied().unwrap_or_default();
-            for (sequence, length, has_reply) in
+            for (sequence, length, echo_reply_received) in
                 [(SMALL, 0, target_replies.small), (LARGE, large_payload_len, target_replies.large)]
             {
-                if !has_reply {
+                if !echo_reply_received {
                     // A send failure counts as no reply from the target.
-                    let _ = socket.send_to(&echo_request(identity, sequence, length), (*target, 0));
+                    let _ = socket.send_to(&echo_request(icmp_echo_id, sequence, length), (*target, 0));
                 }
             }
         }
-        collect_replies(&socket, identity, targets.len(), timeout / 2, &mut replies)?;
+        collect_replies(&socket, icmp_echo_id, targets.len(), timeout / 2, &mut replies)?;
     }
     Ok(replies)
 }
@@ -100,15 +100,15 @@ pub(crate) fn is_udp_corrupted(targets: &[Ipv4Addr]) -> io::Result<Option<bool>>
 /// Records replies until all targets have answered or the timeout expires.
 fn collect_replies(
     socket: &UdpSocket,
-    identity: u16,
-    count: usize,
+    icmp_echo_id: u16,
+    target_count: usize,
     timeout: Duration,
     replies: &mut BTreeMap<Ipv4Addr, ProbeReplies>,
 ) -> io::Result<()> {
     let deadline = Instant::now() + timeout;
     // Only the start of a packet is parsed; the rest is discarded.
     let mut buffer = [0; 128];
-    while replies.values().filter(|replies| replies.small && replies.large).count() < count {
+    while replies.values().filter(|replies| replies.small && replies.large).count() < target_count {
         let Some(time_left) = deadline.checked_duration_since(Instant::now()).filter(|time_left| !time_left.is_zero())
         else {
             break;
@@ -116,7 +116,7 @@ fn collect_replies(
         socket.set_read_timeout(Some(time_left))?;
         let Ok((length, sender)) = socket.recv_from(&mut buffer) else { break };
         let IpAddr::V4(sender) = sender.ip() else { continue };
-        match parse_echo_reply(buffer.get(..length).unwrap_or_default(), identity) {
+        match parse_echo_reply(buffer.get(..length).unwrap_or_default(), icmp_echo_id) {
             Some(SMALL) => replies.entry(sender).or_default().small = true,
             Some(LARGE) => replies.entry(sender).or_default().large = true,
             _ => {}

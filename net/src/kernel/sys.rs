@@ -46,7 +46,7 @@ fn set_socket_option(
 ) -> io::Result<()> {
     // SAFETY: the descriptor is open for the length of the call, and the option's value is a live
     // c_int whose size is passed with it; the kernel only reads it.
-    let result = unsafe {
+    let return_code = unsafe {
         nix::libc::setsockopt(
             socket.as_fd().as_raw_fd(),
             level,
@@ -55,7 +55,7 @@ fn set_socket_option(
             size_of::<nix::libc::c_int>() as nix::libc::socklen_t,
         )
     };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if return_code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// `SIOCGSKNS` of linux/sockios.h.
@@ -87,11 +87,11 @@ pub(crate) fn read_legacy_filter_table() -> io::Result<([u32; 5], Vec<u8>)> {
         buffer[..6].copy_from_slice(b"filter");
         let mut length = buffer.len() as nix::libc::socklen_t;
         // SAFETY: the descriptor is open for the duration of the call, and the kernel reads and writes at most `length` bytes of `buffer`.
-        let result = unsafe {
+        let return_code = unsafe {
             let buffer = buffer.as_mut_ptr().cast();
             nix::libc::getsockopt(socket.as_raw_fd(), nix::libc::IPPROTO_IP, option, buffer, &raw mut length)
         };
-        if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+        if return_code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
     };
     let mut table_info = [0; INFO_LENGTH];
     get_option(IPT_SO_GET_INFO, &mut table_info)?;
@@ -123,9 +123,9 @@ pub(crate) fn link_index(link: &str) -> io::Result<u32> {
 /// Whether a link of a socket's namespace exists and is up. Unlike netlink, this does not block while links are being
 /// changed.
 pub(crate) fn is_link_up(socket: &UdpSocket, link: &str) -> bool {
-    let flags =
+    let interface_flags =
         interface_ioctl(socket, link, SIOCGIFFLAGS).map(|[first, second, ..]| u16::from_ne_bytes([first, second]));
-    flags.is_ok_and(|flags| i32::from(flags) & nix::libc::IFF_UP != 0)
+    interface_flags.is_ok_and(|interface_flags| i32::from(interface_flags) & nix::libc::IFF_UP != 0)
 }
 
 /// Performs an interface ioctl such as `SIOCGIFMTU`, and returns its result.

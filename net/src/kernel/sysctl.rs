@@ -50,9 +50,9 @@ pub(crate) struct Settings {
 impl Settings {
     /// Reads a sysctl.
     pub(crate) fn read(&self, path: &str) -> io::Result<String> {
-        let mut text = String::new();
-        File::from(self.open_sysctl_file(path, OFlag::O_RDONLY)?).read_to_string(&mut text)?;
-        Ok(text)
+        let mut sysctl_value = String::new();
+        File::from(self.open_sysctl_file(path, OFlag::O_RDONLY)?).read_to_string(&mut sysctl_value)?;
+        Ok(sysctl_value)
     }
 
     /// Writes a sysctl.

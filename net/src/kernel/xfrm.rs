@@ -108,7 +108,8 @@ pub(crate) fn add_association(socket: &NetlinkSocket, sa_id: SaId, esp_key: &Sea
         .put_association_id(sa_id)
         .put_address(sa_id.from)
         .put_unlimited_lifetimes();
-    // Statistics and sequence number; then the request ID, the family, and transport mode without a replay window or flags.
+    // Write the rest of `struct xfrm_usersa_info`: zeroed `stats` and `seq`, then `reqid` and `family`. The trailing zeros select transport
+    // mode with no replay window and no flags.
     sa_info
         .put_zeros(16)
         .put_bytes(&REQUEST_ID.to_ne_bytes())
@@ -127,9 +128,13 @@ pub(crate) fn add_association(socket: &NetlinkSocket, sa_id: SaId, esp_key: &Sea
 /// Removes a security association.
 pub(crate) fn remove_association(socket: &NetlinkSocket, sa_id: SaId) -> io::Result<()> {
     // `struct xfrm_usersa_id`.
-    let mut id = StructWriter::default();
-    id.put_address(sa_id.to).put_bytes(&sa_id.spi.to_be_bytes()).put_bytes(&IPV4.to_ne_bytes()).put_bytes(&[ESP, 0]);
-    socket.request_with_ack(Message::new(XFRM_MSG_DELSA, 0, &id.0))
+    let mut xfrm_usersa_id = StructWriter::default();
+    xfrm_usersa_id
+        .put_address(sa_id.to)
+        .put_bytes(&sa_id.spi.to_be_bytes())
+        .put_bytes(&IPV4.to_ne_bytes())
+        .put_bytes(&[ESP, 0]);
+    socket.request_with_ack(Message::new(XFRM_MSG_DELSA, 0, &xfrm_usersa_id.0))
 }
 
 /// Sets the policy that encrypts marked packets matching the selector with an association; without one, they are
@@ -157,11 +162,11 @@ pub(crate) fn set_policy(socket: &NetlinkSocket, selector: IpsecSelector, spi: O
     socket.request_with_ack(request)
 }
 
-/// Removes the policy for a selector.
+/// Deletes the kernel's outbound IPsec (XFRM) policy for the traffic that `selector` matches.
 pub(crate) fn remove_policy(socket: &NetlinkSocket, selector: IpsecSelector) -> io::Result<()> {
-    let mut id = StructWriter::default();
-    id.put_selector(selector).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
-    let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &id.0);
+    let mut xfrm_userpolicy_id = StructWriter::default();
+    xfrm_userpolicy_id.put_selector(selector).put_zeros(4).put_bytes(&[XFRM_POLICY_OUT]).put_zeros(3);
+    let mut request = Message::new(XFRM_MSG_DELPOLICY, 0, &xfrm_userpolicy_id.0);
     add_mark_attribute(&mut request);
     socket.request_with_ack(request)
 }
@@ -292,10 +297,13 @@ pub(crate) fn desired_ipsec_state(
         };
         state.associations.insert(outbound_sa, peer.outgoing.seal);
         state.policies.insert(IpsecSelector { from: local_address, to: peer.node, port }, Some(outbound_sa.spi));
-        for key in &peer.incoming {
-            let inbound_sa =
-                SaId { from: peer.node, to: local_address, spi: security_parameter_index(peer.node, key.number) };
-            state.associations.insert(inbound_sa, key.seal);
+        for inbound_esp_key in &peer.incoming {
+            let inbound_sa = SaId {
+                from: peer.node,
+                to: local_address,
+                spi: security_parameter_index(peer.node, inbound_esp_key.number),
+            };
+            state.associations.insert(inbound_sa, inbound_esp_key.seal);
         }
     }
     state

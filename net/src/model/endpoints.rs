@@ -1,6 +1,7 @@
 //! The endpoints of a node's overlay networks, indexed by address and by service.
 //!
-//! Part of the node's desired network state. Invariant: both indexes hold the same endpoints.
+//! The overlay endpoints are part of the node's desired network state. Invariant: the by-address index and the by-service index always
+//! contain the same endpoints.
 
 use std::net::Ipv4Addr;
 use std::ops::Deref;
@@ -97,8 +98,8 @@ impl From<Endpoints> for KeyedSet<OverlayEndpoint> {
 }
 
 impl<I: Into<Arc<OverlayEndpoint>>> Extend<I> for Endpoints {
-    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
-        all.into_iter().for_each(|endpoint| self.insert(endpoint));
+    fn extend<All: IntoIterator<Item = I>>(&mut self, new_endpoints: All) {
+        new_endpoints.into_iter().for_each(|endpoint| self.insert(endpoint));
     }
 }
 

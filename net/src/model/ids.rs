@@ -78,7 +78,7 @@ id_type!(
     "service id"
 );
 
-/// Longest name or id.
+/// The maximum length, in bytes, of the name or ID of an object such as a network or sandbox.
 const NAME_LENGTH_MAX: usize = 128;
 
 /// Whether `text` may be used as a name or id.
@@ -93,8 +93,8 @@ pub struct MacAddress(pub [u8; 6]);
 
 impl fmt::Display for MacAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [a, b, c, d, e, g] = self.0;
-        write!(f, "{a:02x}:{b:02x}:{c:02x}:{d:02x}:{e:02x}:{g:02x}")
+        let [octet0, octet1, octet2, octet3, octet4, octet5] = self.0;
+        write!(f, "{octet0:02x}:{octet1:02x}:{octet2:02x}:{octet3:02x}:{octet4:02x}:{octet5:02x}")
     }
 }
 

@@ -150,9 +150,9 @@ impl SandboxIntent {
     pub fn validate(&self) -> Result<()> {
         let invalid_intent =
             |reason: String| Err(Error::InvalidIntent { subject: format!("container {}", self.name), reason });
-        let mut seen = BTreeSet::new();
+        let mut seen_networks = BTreeSet::new();
         for endpoint in &self.endpoints {
-            if !seen.insert(&endpoint.network) {
+            if !seen_networks.insert(&endpoint.network) {
                 return invalid_intent(format!("network {} is listed twice", endpoint.network.id()));
             }
             if matches!(endpoint.network, NetworkRef::Overlay(_)) && endpoint.address.is_none() {
@@ -435,24 +435,24 @@ impl NodeIntent {
     pub(crate) fn without_orphaned_members(&self, baseline: Option<&Self>) -> Self {
         let network_ids: BTreeSet<&NetworkId> = self.networks.iter().map(|network| &network.id).collect();
         let (baseline, mut pruned_intent) = (self.validated_baseline(baseline), self.clone());
-        for orphan in
+        for entry_without_network in
             self.endpoints.new_since(&baseline.endpoints).filter(|member| !network_ids.contains(&member.network))
         {
-            pruned_intent.endpoints.remove(&orphan.key());
+            pruned_intent.endpoints.remove(&entry_without_network.key());
         }
-        for orphan in
+        for entry_without_network in
             self.services.new_since(&baseline.services).filter(|member| !network_ids.contains(&member.network))
         {
-            pruned_intent.services.remove(&orphan.key());
+            pruned_intent.services.remove(&entry_without_network.key());
         }
         pruned_intent
     }
 
-    /// The desired state whose endpoints and services need no further validation. This is `baseline` if it has the same networks, and
-    /// otherwise a copy of `self` without endpoints and services.
-    fn validated_baseline(&self, baseline: Option<&Self>) -> Self {
-        baseline
-            .filter(|baseline| baseline.networks == self.networks)
+    /// Returns the state to diff against, so that only new endpoints and services are validated. The previously validated state is used if
+    /// it has the same networks. Otherwise the result has no endpoints or services, so all of them are validated again.
+    fn validated_baseline(&self, previously_validated: Option<&Self>) -> Self {
+        previously_validated
+            .filter(|previously_validated| previously_validated.networks == self.networks)
             .map_or_else(|| self.without_endpoints_and_services(), Self::clone)
     }
 
@@ -599,7 +599,8 @@ impl OverlayIntent {
             return invalid_intent_error(&error_subject, "the load balancer's address is outside of its subnet");
         }
         if self.ingress && !self.more_subnets.is_empty() {
-            // On the ingress network, the low bits of an address identify the load balancer through which a client arrived.
+            // The ingress network must have only one subnet. The routing mesh uses the low bits of an ingress IP address to identify the
+            // load balancer that received a client's connection.
             return invalid_intent_error(&error_subject, "the routing mesh's network has more than one subnet");
         }
         let subnets: Vec<Ipv4Net> = self.subnets().map(|(subnet, _)| subnet).collect();
@@ -624,5 +625,6 @@ pub(crate) const SLOTS: u32 = 1 << 16;
 /// The first firewall mark assigned to services.
 pub(crate) const FIRST_MARK: u32 = 0x100;
 
-/// Maximum number of services with marks on a node; a service counts once per network.
+/// The maximum number of load-balanced services on a node, limited by the range of firewall marks (fwmark). A service needs a mark for each
+/// network that it is attached to.
 pub(crate) const SERVICES_MAX: usize = (u32::MAX / SLOTS - FIRST_MARK) as usize;

@@ -23,7 +23,8 @@ impl Pool {
         (base.prefix_len() <= block_prefix && block_prefix <= 30).then_some(Self { base: base.trunc(), block_prefix })
     }
 
-    /// Returns this range divided into blocks of another size, if they fit.
+    /// Returns a pool with the same IP range that allocates subnets of prefix length `block_prefix`. Returns `None` if such subnets do not
+    /// fit in the range.
     pub(crate) fn with_block_prefix(&self, block_prefix: u8) -> Option<Self> {
         Self::new(self.base, block_prefix)
     }

@@ -48,8 +48,9 @@ impl Ipv6Pool {
     pub(crate) fn with_defaults(&self, site_seed: &str, used_subnets: &[Ipv6Net]) -> Result<Self, String> {
         let subnet = match self.subnet {
             Some(subnet) if !subnet.addr().is_unspecified() => subnet.trunc(),
-            size => {
-                let length = size.map_or(SUBNET_PREFIX_LEN, |size| size.prefix_len());
+            size_only_subnet => {
+                let length =
+                    size_only_subnet.map_or(SUBNET_PREFIX_LEN, |size_only_subnet| size_only_subnet.prefix_len());
                 first_free_subnet(unique_local_site_prefix(site_seed), length, used_subnets)
                     .ok_or_else(|| format!("no IPv6 subnet of size /{length} is free on this machine"))?
             }

@@ -1,8 +1,8 @@
 //! The macvlan and ipvlan drivers: containers attach to a parent link of the host with their own addresses. See
 //! ip-link(8).
 //!
-//! The kernel passes their frames directly to that link, with no bridge, NAT or host rules. By the kernel's design, the host itself cannot
-//! reach the containers over that link.
+//! The kernel passes macvlan and ipvlan traffic directly between the containers and the parent interface, with no bridge, NAT or host
+//! firewall rules. By kernel design, the host cannot reach these containers through the parent interface.
 
 use std::collections::BTreeMap;
 

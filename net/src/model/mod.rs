@@ -61,17 +61,17 @@ impl Plan {
         self.namespaces.entry(netns.clone()).or_default()
     }
 
-    /// Copies the ruleset from `cached` into each observed nftables table that has the same fingerprint.
-    pub(crate) fn adopt_known_rulesets(&mut self, cached: &Self) {
+    /// Copies the ruleset from `cached_state` into each observed nftables table that has the same fingerprint.
+    pub(crate) fn adopt_known_rulesets(&mut self, cached_state: &Self) {
         for (netns, netns_state) in &mut self.namespaces {
-            let Some(cached) = cached.namespaces.get(netns) else { continue };
-            for (observed, cached) in [
-                (&mut netns_state.firewall, &cached.firewall),
-                (&mut netns_state.firewall_ipv6, &cached.firewall_ipv6),
-                (&mut netns_state.guard, &cached.guard),
+            let Some(cached_state) = cached_state.namespaces.get(netns) else { continue };
+            for (observed_firewall, cached_state) in [
+                (&mut netns_state.firewall, &cached_state.firewall),
+                (&mut netns_state.firewall_ipv6, &cached_state.firewall_ipv6),
+                (&mut netns_state.guard, &cached_state.guard),
             ] {
-                if observed == cached {
-                    observed.clone_from(cached);
+                if observed_firewall == cached_state {
+                    observed_firewall.clone_from(cached_state);
                 }
             }
         }
@@ -98,7 +98,7 @@ impl Family {
 /// The kind of traffic that an nftables table filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Layer {
-    /// Routed packets.
+    /// The nftables `ip` or `ip6` table, which handles routed IP packets.
     Packets(Family),
     /// Frames that arrive on bridge ports.
     Frames,
@@ -120,7 +120,7 @@ impl From<Family> for Layer {
     }
 }
 
-/// The content of one namespace.
+/// The desired or observed configuration of one network namespace, such as its interfaces, addresses, routes and firewall rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct NetnsState {
     pub(crate) links: BTreeMap<String, Link>,
@@ -147,7 +147,8 @@ pub(crate) struct NetnsState {
 /// The IPsec security associations and policies that encrypt packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct IpsecState {
-    /// In a plan, whether kernel entries that are not listed here are removed. They stay while the encryption keys are unknown.
+    /// Whether applying this desired state deletes the kernel's IPsec associations and policies that it does not list. It is false while
+    /// the overlay encryption keys are unknown, so that existing entries are kept.
     pub(crate) complete: bool,
     pub(crate) associations: BTreeMap<SaId, Seal>,
     /// The SPI that each policy encrypts with; a policy without one blocks its packets.
@@ -313,10 +314,11 @@ pub(crate) struct ReturnRoute {
 pub(crate) enum NetnsScope {
     /// The whole namespace. Anything that is not in the desired state is removed.
     Whole,
-    /// Only these links and their addresses, plus skep's nftables table if `firewall` is set.
+    /// Reconcile only the network interfaces in `names` and their IP addresses. If `firewall` is true, also reconcile skep's nftables table
+    /// in the namespace.
     Links { names: BTreeSet<String>, firewall: bool },
-    /// Only these links in a container's namespace, their default routes and skep's nftables table. Only desired or listed addresses are
-    /// covered, because the container may have added its own.
+    /// In a container's network namespace, reconcile only the interfaces in `names`, their default routes and skep's nftables table. IP
+    /// addresses that are neither desired nor in `addresses` are left alone, because the container may have added them.
     Sandbox { names: BTreeSet<String>, addresses: BTreeSet<(String, IpNet)> },
 }
 

@@ -1,7 +1,7 @@
 //! The names of skep's kernel objects (links, namespaces, tables), derived from ids.
 //!
-//! Used by `plan` and `observe`. Invariant: an ID always gives the same name, so that a killed command's leftovers are found by name, and
-//! objects of other programs are never touched.
+//! Invariant: a given ID always maps to the same interface, namespace or table name. The `plan` and `observe` modules rely on this to find
+//! kernel objects left by a killed command, and to avoid touching those of other programs.
 
 use std::hash::{Hash, Hasher};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -69,8 +69,8 @@ pub fn mac_of(address: Ipv4Addr) -> MacAddress {
 
 /// The MAC address of an IPv6-only endpoint: 02:42 and a hash of the address.
 pub(crate) fn mac_of_ipv6(address: Ipv6Addr) -> MacAddress {
-    let [.., a, b, c, d] = digest_parts(&[&address.to_string()]).to_be_bytes();
-    MacAddress([0x02, 0x42, a, b, c, d])
+    let [.., octet2, octet3, octet4, octet5] = digest_parts(&[&address.to_string()]).to_be_bytes();
+    MacAddress([0x02, 0x42, octet2, octet3, octet4, octet5])
 }
 
 /// FNV-1a: a stable, unkeyed digest for names and change detection.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn link_name_hash_differs_when_the_same_text_is_split_into_different_parts() {
+    fn interface_name_hash_does_not_collide_for_inputs_with_equal_concatenation() {
         assert_ne!(digest_parts(&["ab", "c"]), digest_parts(&["a", "bc"]));
         assert_ne!(outer_veth_name("a", "b"), outer_veth_name("a", "c"));
     }

@@ -106,7 +106,7 @@ pub(crate) enum Op {
         netns: NetnsId,
         before: Arc<Ruleset>,
         ruleset: Arc<Ruleset>,
-        /// The digest of the whole current table; `None` queries the kernel.
+        /// The hash of the entire nftables table before this partial update. If it is `None`, the hash is read from the kernel.
         digest: Option<u64>,
     },
     SetSealing {

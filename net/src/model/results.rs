@@ -1,6 +1,7 @@
 //! The result types of this crate's API: connected sandboxes, reports and diagnostic findings.
 //!
-//! Created by `net`, `node`, `resolve` and `inspect`. Stored results are read back with the same types. These are plain data types.
+//! These plain data types are returned by the `net`, `node`, `resolve` and `inspect` modules. The same types are used to deserialize
+//! results that were saved to disk.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! An nftables table as a value: chains, maps, rules, expressions.
 //!
-//! Built by `plan`, compared by `diff` through its digest, and encoded by `encode`. There is one table per family, because kernels before
-//! 5.2 do not support NAT in `inet` tables.
+//! The `plan` module builds a ruleset, `diff` compares rulesets by their hashes, and `encode` converts one to netlink messages. IPv4 and
+//! IPv6 use separate nftables tables, because kernels before 5.2 do not support NAT in `inet` tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
@@ -168,7 +168,8 @@ pub(crate) enum Expression {
     Masquerade,
     /// Ends the rule with a verdict.
     Verdict(Verdict),
-    /// Looks up the key starting at register 0 and loads the value as the port for an IPv6 address, or ends the rule.
+    /// An nftables map lookup that loads the destination port for IPv6 DNAT. The key is read starting at register 0. If `map` has no such
+    /// key, the rule does not match.
     PortInMap { map: String },
     /// Loads a property of the packet's route.
     Route { key: u32, register: u32 },
@@ -264,8 +265,8 @@ impl Map {
 }
 
 impl Ruleset {
-    /// A digest of everything except the elements of named maps. It is stored in the kernel as the name of an empty
-    /// chain. It is a sum over chains and maps, so a partial update need not know the rest.
+    /// Returns a hash of the nftables table, excluding the elements of named maps; it is stored in the kernel as the name of an empty
+    /// chain. The hash is the sum of per-chain and per-map hashes, so a partial update can adjust it without knowing the unchanged parts.
     pub(crate) fn digest(&self) -> u64 {
         let map_digest =
             |map: &Map| digest_term(&(&map.name, &map.key, map.data, map.is_anonymous().then_some(&map.elements)));
@@ -338,11 +339,12 @@ impl Ruleset {
 }
 
 /// A digest of one element of a map.
-pub(crate) fn element_digest(map: &str, key: &[u8], value: &[u8]) -> u64 {
-    digest_term(&(map, key, value))
+pub(crate) fn element_digest(map: &str, key: &[u8], element_data: &[u8]) -> u64 {
+    digest_term(&(map, key, element_data))
 }
 
-/// Hashes one part of a table. The table's digest is the sum of these hashes, which are mixed so that changes do not cancel out.
+/// Hashes one chain, map or map element of an nftables table. These hashes are added together, so their bits are mixed to keep separate
+/// changes from cancelling out in the sum.
 fn digest_term(value: &impl Hash) -> u64 {
     names::Digest::mixed_hash(value)
 }
@@ -418,24 +420,24 @@ pub(crate) fn link_key(name: &str) -> Vec<u8> {
 }
 
 /// `fib daddr type local`, or `fib daddr type != local`.
-pub(crate) fn destination_is_local(equal: bool) -> Rule {
+pub(crate) fn destination_is_local(expect_local: bool) -> Rule {
     vec![
         Expression::DestinationType { register: 0 },
-        Expression::Compare { equal, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
+        Expression::Compare { equal: expect_local, value: ADDRESS_LOCAL.to_ne_bytes().to_vec() },
     ]
 }
 
 /// `iifname NAME`, or `iifname != NAME`.
-pub(crate) fn match_incoming_link(name: &str, equal: bool) -> Rule {
+pub(crate) fn match_incoming_link(name: &str, match_if_equal: bool) -> Rule {
     vec![
         Expression::Meta { key: META_IIFNAME, register: 0 },
-        Expression::Compare { equal, value: padded_link_name(name) },
+        Expression::Compare { equal: match_if_equal, value: padded_link_name(name) },
     ]
 }
 
 /// `iifname PREFIX*`, or `iifname != PREFIX*`.
-pub(crate) fn match_incoming_link_prefix(prefix: &str, equal: bool) -> Rule {
-    vec![load_incoming_link(), Expression::Compare { equal, value: prefix.as_bytes().to_vec() }]
+pub(crate) fn match_incoming_link_prefix(prefix: &str, match_if_equal: bool) -> Rule {
+    vec![load_incoming_link(), Expression::Compare { equal: match_if_equal, value: prefix.as_bytes().to_vec() }]
 }
 
 /// Loads the connection's mark.
@@ -479,8 +481,8 @@ pub(crate) fn match_address_in_subnet(address: Expression, net: IpNet) -> Rule {
 /// Matches if the MAC address loaded at register 0 is derived from an address in a subnet ([`names::mac_of`]).
 pub(crate) fn match_mac_in_subnet(mac: Expression, net: Ipv4Net) -> Rule {
     let mask = [&[0xff, 0xff][..], &net.netmask().octets()].concat();
-    let value = names::mac_of(net.network()).0.to_vec();
-    vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value }]
+    let mac_prefix = names::mac_of(net.network()).0.to_vec();
+    vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value: mac_prefix }]
 }
 
 /// Matches if the address loaded at register 0 is the link-local address of a MAC address derived from the subnet
@@ -625,9 +627,9 @@ pub(crate) fn match_established() -> Rule {
 /// `ct state invalid tcp flags & (fin | syn | rst) == 0`: an out-of-window segment in the middle of a connection.
 pub(crate) fn match_invalid_tcp_segment() -> Rule {
     let flags = Expression::Payload { base: TRANSPORT_HEADER, offset: 13, length: 1, register: 0 };
-    let has_none =
+    let lacks_syn_fin_rst =
         vec![flags, Expression::Mask { mask: vec![0b111] }, Expression::Compare { equal: true, value: vec![0] }];
-    concat_rule([match_conntrack_bits(CT_STATE, STATE_INVALID), match_protocol(PortProtocol::Tcp), has_none])
+    concat_rule([match_conntrack_bits(CT_STATE, STATE_INVALID), match_protocol(PortProtocol::Tcp), lacks_syn_fin_rst])
 }
 
 /// `ct status dnat`.

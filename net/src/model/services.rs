@@ -1,6 +1,7 @@
 //! The services on a node's overlays, indexed by published port and by name.
 //!
-//! Part of the node's intent. Invariant: the reference count of each port and name equals the number of times that services list it.
+//! The service list is part of the node's desired network state. Invariant: the indexes count, for each published port and each name,
+//! exactly how many times it occurs in the listed services.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -111,8 +112,8 @@ impl From<Services> for KeyedSet<ServiceIntent> {
 }
 
 impl<I: Into<Arc<ServiceIntent>>> Extend<I> for Services {
-    fn extend<All: IntoIterator<Item = I>>(&mut self, all: All) {
-        for service in all {
+    fn extend<All: IntoIterator<Item = I>>(&mut self, new_services: All) {
+        for service in new_services {
             self.insert(service);
         }
     }

@@ -10,7 +10,7 @@ pub(crate) fn sysctl_name_to_path(name: &str) -> Option<String> {
     let swap_separator = |c: char| match c {
         '.' => '/',
         '/' => '.',
-        other => other,
+        unchanged_char => unchanged_char,
     };
     let path: String = name.chars().map(swap_separator).collect();
     validated_path_components(&path).map(drop).ok()?;

@@ -1,6 +1,6 @@
 //! Read-only inspection: a network's endpoints, and host settings that block container traffic.
 //!
-//! Called by `cli` (`network inspect`, `info`).
+//! The CLI uses this module to implement the `network inspect` and `info` commands.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -38,13 +38,13 @@ impl Net {
     /// # Errors
     /// [`Error::NetworkNotFound`] if no network matches `name`.
     pub fn inspect_network(&self, name: &str) -> Result<NetworkView> {
-        let state = self.load_state()?;
-        let overlay = state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
+        let network_state = self.load_state()?;
+        let overlay = network_state.node.as_ref().and_then(|node| Some((node, find_overlay(node, name)?)));
         match (self.networks.get(name), overlay) {
             (Ok(definition), Some((node, network))) if network.id.as_str() == name && definition.id != network.id => {
-                Ok(overlay_network_view(&state, node, network))
+                Ok(overlay_network_view(&network_state, node, network))
             }
-            (Ok(definition), _) => Ok(local_network_view(&state, definition)),
+            (Ok(definition), _) => Ok(local_network_view(&network_state, definition)),
             // An ID prefix that is ambiguous among local networks stays ambiguous if it also matches an overlay.
             (Err(error @ Error::NetworkAmbiguous { .. }), Some((_, network)))
                 if network.name != name && network.id.as_str() != name =>
@@ -57,9 +57,9 @@ impl Net {
                 if prefix_matches > 1 && network.name != name && network.id.as_str() != name {
                     return Err(Error::NetworkAmbiguous { prefix: name.to_owned(), count: prefix_matches });
                 }
-                Ok(overlay_network_view(&state, node, network))
+                Ok(overlay_network_view(&network_state, node, network))
             }
-            (Err(failure), None) => Err(failure),
+            (Err(lookup_error), None) => Err(lookup_error),
         }
     }
 
@@ -81,7 +81,8 @@ impl Net {
     /// # Errors
     /// Why encryption is unsupported.
     pub fn check_encryption_support(&self, name: &str) -> Result<()> {
-        // Hold the lock, or an agent would treat the probe's kernel objects as leftovers.
+        // Hold the network lock while testing for IPsec support. The test creates temporary kernel objects, which the agent's
+        // reconciliation would otherwise delete as stale.
         let _lock = self.paths.acquire_lock()?;
         let probe_result = Linux::new(&self.paths).probe_ipsec();
         probe_result.map_err(|source| Error::EncryptionUnsupported { name: name.to_owned(), source })
@@ -93,7 +94,8 @@ impl Net {
     /// When the kernel's state cannot be read.
     pub fn diagnose(&self) -> Result<Vec<Finding>> {
         match &self.uplink {
-            // The namespace does not exist before the first container, so there is nothing to diagnose.
+            // In rootless mode, the network namespace that acts as the host is created with the first container. Until then there is
+            // nothing to diagnose.
             Some(uplink) if !uplink.namespace_exists() => Ok(Vec::new()),
             _ => self.in_host_netns(|| self.diagnose_current_netns()),
         }
@@ -101,17 +103,17 @@ impl Net {
 
     fn diagnose_current_netns(&self) -> Result<Vec<Finding>> {
         let observe_error = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
-        let state = self.load_state()?;
-        let mut findings = outside_async_runtime(|| super::taken_subnets::diagnose(&state))?;
+        let network_state = self.load_state()?;
+        let mut findings = outside_async_runtime(|| super::taken_subnets::diagnose(&network_state))?;
         let socket = NetlinkSocket::open(Protocol::Netfilter).map_err(observe_error)?;
         match foreign::list_table_names(&socket) {
-            Ok(tables) => {
+            Ok(nft_table_names) => {
                 for chain in foreign_chains::find_blocking_chains(&socket).map_err(observe_error)? {
-                    if !admits_bridges(&socket, &chain, &state).map_err(observe_error)? {
+                    if !admits_bridges(&socket, &chain, &network_state).map_err(observe_error)? {
                         findings.extend(describe_blocking_chain(&chain));
                     }
                 }
-                if tables.iter().any(|table| table == firewalld::TABLE) {
+                if nft_table_names.iter().any(|table| table == firewalld::TABLE) {
                     findings.extend(self.diagnose_firewalld(&socket)?);
                 }
             }
@@ -138,8 +140,9 @@ impl Net {
             findings.push(Finding::new(iptables_legacy::PROBLEM, iptables_legacy::REMEDY));
         }
         if sysctl::read("net/ipv4/ip_forward").is_ok_and(|value| value.trim() == "0") {
-            // Forwarding is enabled with the first container and disabled with the last.
-            if state.bridge_networks_in_use().any(|network| network.subnet.is_some()) {
+            // Report `net.ipv4.ip_forward=0` only while containers use an IPv4 bridge network. skep enables IP forwarding when the first
+            // container connects and disables it after the last one leaves.
+            if network_state.bridge_networks_in_use().any(|network| network.subnet.is_some()) {
                 findings.push(Finding::new(
                     "net.ipv4.ip_forward is 0: containers reach nothing but each other",
                     "sysctl -w net.ipv4.ip_forward=1",
@@ -158,17 +161,19 @@ impl Net {
 
     /// Reports the bridges that firewalld blocks.
     fn diagnose_firewalld(&self, socket: &NetlinkSocket) -> Result<Vec<Finding>> {
-        let state = self.load_state()?;
-        let bridges = plan::bridges_in_use(&state);
+        let network_state = self.load_state()?;
+        let bridges = plan::bridges_in_use(&network_state);
         let absent_bridges = foreign::links_absent_from_table(socket, firewalld::TABLE, &bridges);
         let observe_error = |source| Error::Observe { what: "firewall", place: NetnsId::Host.to_string(), source };
         let findings: Vec<Finding> = absent_bridges
             .map_err(observe_error)?
             .into_iter()
-            .map(|bridge| {
+            .map(|bridge_interface| {
                 Finding::new(
-                    format!("firewalld has {bridge} in no zone, and rejects what its containers send elsewhere"),
-                    format!("firewall-cmd --zone={} --add-interface={bridge}", firewalld::TRUSTED),
+                    format!(
+                        "firewalld has {bridge_interface} in no zone, and rejects what its containers send elsewhere"
+                    ),
+                    format!("firewall-cmd --zone={} --add-interface={bridge_interface}", firewalld::TRUSTED),
                 )
             })
             .collect();
@@ -215,12 +220,13 @@ impl Net {
 }
 
 /// Whether `chain` has rules for the bridges: skep's in iptables' FORWARD chain, or the administrator's in another.
-fn admits_bridges(socket: &NetlinkSocket, chain: &BlockingChain, state: &State) -> std::io::Result<bool> {
+fn admits_bridges(socket: &NetlinkSocket, chain: &BlockingChain, network_state: &State) -> std::io::Result<bool> {
     if !foreign::is_forward_chain(chain) {
         return foreign::names_skep_bridge(socket, chain);
     }
     let family = if chain.family == "ip6" { Family::Ipv6 } else { Family::Ipv4 };
-    let networks = state.bridge_networks_in_use().filter(|network| family == Family::Ipv4 || network.ipv6.is_some());
+    let networks =
+        network_state.bridge_networks_in_use().filter(|network| family == Family::Ipv4 || network.ipv6.is_some());
     let bridges: Vec<String> = networks.map(plan::bridge_name).collect();
     foreign::has_accept_rules(socket, family, &bridges)
 }
@@ -229,15 +235,15 @@ fn describe_blocking_chain(blocking_chain: &BlockingChain) -> Option<Finding> {
     if blocking_chain.table == firewalld::TABLE {
         return None;
     }
-    let BlockingChain { family, table, chain, by_policy } = blocking_chain;
+    let BlockingChain { family, table, chain, by_policy: has_drop_policy } = blocking_chain;
     if foreign::is_forward_chain(blocking_chain) {
-        let cause = if *by_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
+        let cause = if *has_drop_policy { "has the policy DROP" } else { "ends with a rule that lets nothing through" };
         return Some(Finding::new(
             format!("the FORWARD chain of iptables' filter table {cause}, and lacks the rules for skep's bridges"),
             "skep network doctor --repair",
         ));
     }
-    let cause = if *by_policy { "by its policy" } else { "by its last rule" };
+    let cause = if *has_drop_policy { "by its policy" } else { "by its last rule" };
     Some(Finding::new(
         format!("chain {chain} of table {family} {table} drops, {cause}, what is forwarded and not accepted before"),
         "accept there what comes from and goes to skep0, skep_gwbridge and br-*: no other table can overrule it",
@@ -246,8 +252,8 @@ fn describe_blocking_chain(blocking_chain: &BlockingChain) -> Option<Finding> {
 
 fn find_overlay<'a>(node: &'a NodeRecord, name: &str) -> Option<&'a OverlayIntent> {
     let networks = &node.intent.networks;
-    let by_id = networks.iter().find(|network| network.id.as_str() == name);
-    let exact_match = by_id.or_else(|| networks.iter().find(|network| network.name == name));
+    let network_with_id = networks.iter().find(|network| network.id.as_str() == name);
+    let exact_match = network_with_id.or_else(|| networks.iter().find(|network| network.name == name));
     exact_match.or_else(|| networks.iter().find(|network| !name.is_empty() && network.id.as_str().starts_with(name)))
 }
 
@@ -267,9 +273,9 @@ fn container_endpoints(state: &State, id: &NetworkId) -> Vec<EndpointView> {
     endpoint_views
 }
 
-fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkView {
-    let mut endpoints = container_endpoints(state, &definition.id);
-    let ingress_address = state.node.as_ref().and_then(|node| node.ingress_gateway_address);
+fn local_network_view(network_state: &State, definition: NetworkDefinition) -> NetworkView {
+    let mut endpoints = container_endpoints(network_state, &definition.id);
+    let ingress_address = network_state.node.as_ref().and_then(|node| node.ingress_gateway_address);
     if let (names::GATEWAY_BRIDGE, Some(address), Some(subnet)) =
         (definition.name.as_str(), ingress_address, definition.subnet)
     {
@@ -279,8 +285,8 @@ fn local_network_view(state: &State, definition: NetworkDefinition) -> NetworkVi
     NetworkView { id, name, definition: Some(definition), ingress: false, endpoints }
 }
 
-fn overlay_network_view(state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
-    let mut endpoints = container_endpoints(state, &network.id);
+fn overlay_network_view(network_state: &State, node: &NodeRecord, network: &OverlayIntent) -> NetworkView {
+    let mut endpoints = container_endpoints(network_state, &network.id);
     let sandbox_name = if network.ingress { "ingress-sbox".to_owned() } else { format!("lb-{}", network.name) };
     let name = format!("{}-endpoint", network.name);
     let balancer_address = node.overlay_network(&network.id).and_then(|network| network.lb_address);

@@ -1,11 +1,11 @@
 //! The crate's entry point: manages containers' sandboxes and the node's overlay data plane.
 //!
-//! Called by `runtime` (`connect`, `disconnect`, `redirect_dns`, gc), by the swarm agent (`apply_node`, `teardown_node`) and by `cli`
-//! (inspect, diagnose). All calls block, so an async caller uses `spawn_blocking`. Invariant: the desired network state is on disk before
-//! the kernel changes (except for `redirect_dns`), and every change is made under one lock. Each call therefore finds the kernel matching
-//! the desired state, or reconciles it. A call that only adds or removes its [`ContainerRules`] leaves the rest to the agent's periodic
-//! reconciliation. Only work that affects no other caller happens outside the lock: creating an empty namespace beforehand, and afterwards
-//! the possibly slow firewalld call and the kernel's destruction of namespaces with their links.
+//! The container runtime (`connect`, `disconnect`, `redirect_dns`, garbage collection), the swarm agent (`apply_node`, `teardown_node`) and
+//! the CLI (inspection, diagnostics) call this API. All calls block, so async callers must use `spawn_blocking`. Every change holds the
+//! network lock and, except for `redirect_dns`, saves the desired state to disk before modifying the kernel, so a later call can finish an
+//! interrupted change. A call that only adds or removes one container's [`ContainerRules`] leaves other repairs to the agent's periodic
+//! reconciliation. Only work that cannot affect other callers runs without the lock: creating an empty network namespace beforehand, and
+//! afterwards calling firewalld (which may be slow) and letting the kernel destroy namespaces and their interfaces.
 
 pub(crate) mod inspect;
 pub(crate) mod networks;
@@ -63,7 +63,8 @@ const ORPHAN_RETRIES: &str = "net/ipv4/tcp_orphan_retries";
 enum SharedRules {
     /// The container's [`ContainerRules`] are added or removed incrementally.
     Amended,
-    /// The shared rules must be planned in full and compared with the kernel's. Holds the expected previous state.
+    /// The nftables rules that all containers share must be recomputed in full and compared with those in the kernel. The field holds the
+    /// rules that the kernel is expected to have before the change.
     Known(Plan),
 }
 
@@ -210,8 +211,8 @@ impl Net {
         self.in_host_netns(|| self.connect_in_current_netns(&intent, route_ports))
     }
 
-    /// Before a container is connected, gives it the network namespace that `create` creates, unless it has one. Used,
-    /// for example, for a namespace owned by a user namespace.
+    /// Lets the caller supply a container's network namespace before the container is connected, for example one owned by a user namespace.
+    /// Calls `create` and bind-mounts the returned namespace, unless the container already has one.
     ///
     /// # Errors
     /// `create` fails, or the namespace cannot be bind-mounted.
@@ -244,22 +245,22 @@ impl Net {
         connect_result
     }
 
-    /// The part of connecting that runs under the lock.
+    /// Acquires the network lock and connects a container to its networks. Setup that needs no lock is left to the caller.
     fn connect_locked(&self, intent: &SandboxIntent, route_ports: Vec<(u16, u16)>) -> Result<Sandbox> {
         let locks = self.paths.acquire_lock_queued(Queue::Joining)?;
         self.check_namespace_is_free(intent)?;
         let previous_record: Option<SandboxRecord> = load(&self.paths.sandbox_file(&intent.id))?;
         let was_alone = previous_record.as_ref().is_none_or(|record| record.alone);
         let is_isolated = was_alone && intent.endpoints.is_empty() && intent.ports.is_empty();
-        let mut state = match is_isolated {
+        let mut network_state = match is_isolated {
             true => State { alone: is_isolated, ..State::default() },
             false => State { egress_mtu: observe::default_route_mtu(), ..self.load_state()? },
         };
-        state.sandboxes.remove(&intent.id);
+        network_state.sandboxes.remove(&intent.id);
         let mut intent = intent.clone();
         intent.dns = intent.dns.or(previous_record.as_ref().and_then(|record| record.intent.dns));
-        let sandbox = resolve::resolve_sandbox(&state, &self.paths, &intent, previous_record.as_ref())?;
-        taken_subnets::check_new_bridges(&state, &sandbox)?;
+        let sandbox = resolve::resolve_sandbox(&network_state, &self.paths, &intent, previous_record.as_ref())?;
+        taken_subnets::check_new_bridges(&network_state, &sandbox)?;
         let (sandbox, is_first_connect) = (Arc::new(sandbox), previous_record.is_none());
         let dns_redirect = previous_record.as_ref().map(|record| record.dns_redirect).unwrap_or_default();
         let record = SandboxRecord {
@@ -274,30 +275,30 @@ impl Net {
         };
         let (id, record) = (record.intent.id.clone(), Arc::new(record));
         files::store_volatile(&self.paths.sandbox_file(&id), &record)?;
-        let mut linux = Linux::new(&self.paths);
+        let mut kernel_handle = Linux::new(&self.paths);
         // Only the agent patches the shared rules incrementally, because it also reconciles everything periodically. Other callers must
         // compare the rules in full to find external changes.
         let can_patch_rules = !is_isolated && self.is_agent_process();
         let container_rules = can_patch_rules
-            .then(|| ContainerRules::for_container(&state, &record, state.sandboxes.values().cloned()))
+            .then(|| ContainerRules::for_container(&network_state, &record, network_state.sandboxes.values().cloned()))
             .flatten();
-        let shared_rules = match container_rules
-            .filter(|container_rules| try_patch_shared_rules(&mut linux, &container_rules.ops_to_add_container()))
-        {
+        let shared_rules = match container_rules.filter(|container_rules| {
+            try_patch_shared_rules(&mut kernel_handle, &container_rules.ops_to_add_container())
+        }) {
             Some(_) => SharedRules::Amended,
-            None => self.expected_shared_rules(&state, previous_record.as_ref(), &record),
+            None => self.expected_shared_rules(&network_state, previous_record.as_ref(), &record),
         };
-        state.sandboxes.insert(id.clone(), Arc::clone(&record));
-        match self.apply_sandbox(&state, &record, previous_record.as_ref(), &shared_rules, &mut linux) {
+        network_state.sandboxes.insert(id.clone(), Arc::clone(&record));
+        match self.apply_sandbox(&network_state, &record, previous_record.as_ref(), &shared_rules, &mut kernel_handle) {
             Ok(()) => {
-                self.write_local_dns_records(&state, previous_record.iter().chain([&*record]))?;
+                self.write_local_dns_records(&network_state, previous_record.iter().chain([&*record]))?;
                 drop(locks);
-                firewalld::trust_bridges(&plan::bridges_in_use(&state));
+                firewalld::trust_bridges(&plan::bridges_in_use(&network_state));
                 Ok(Sandbox::clone(&record.sandbox))
             }
             Err(failure) => {
-                state.sandboxes.remove(&id);
-                if let Err(rollback_error) = self.roll_back_connect(state, &record, previous_record) {
+                network_state.sandboxes.remove(&id);
+                if let Err(rollback_error) = self.roll_back_connect(network_state, &record, previous_record) {
                     tracing::warn!(sandbox = %id, left = %rollback_error, "cannot roll back a failed network connect");
                 }
                 Err(failure)
@@ -308,22 +309,23 @@ impl Net {
     /// Rolls back a partially failed change. Previously connected endpoints stay connected.
     fn roll_back_connect(
         &self,
-        mut state: State,
+        mut network_state: State,
         record: &SandboxRecord,
         previous_record: Option<SandboxRecord>,
     ) -> Result<()> {
         let (unknown_rules, mut linux) = (SharedRules::Known(Plan::default()), Linux::new(&self.paths));
         let Some(previous_record) = previous_record else {
-            self.tear_down_sandbox(&state, record, &unknown_rules, &mut linux)?;
-            return self.write_local_dns_records(&state, std::iter::once(record));
+            self.tear_down_sandbox(&network_state, record, &unknown_rules, &mut linux)?;
+            return self.write_local_dns_records(&network_state, std::iter::once(record));
         };
-        // Clear `first` and keep the failed change's `alone` flag. If this process is killed, a later disconnect must look for what that
-        // change created outside the container's namespace.
+        // Restore the container's previous network record, but clear `first` and keep the `alone` flag of the failed connect. If this
+        // process is killed during the rollback, these flags make a later disconnect clean up what the connect created outside the
+        // container's namespace.
         let previous_record = SandboxRecord { alone: record.alone, first: false, ..previous_record };
-        let id = previous_record.intent.id.clone();
-        files::store_volatile(&self.paths.sandbox_file(&id), &previous_record)?;
-        state.sandboxes.insert(id, Arc::new(previous_record.clone()));
-        self.apply_sandbox(&state, &previous_record, Some(record), &unknown_rules, &mut linux)
+        let sandbox_id = previous_record.intent.id.clone();
+        files::store_volatile(&self.paths.sandbox_file(&sandbox_id), &previous_record)?;
+        network_state.sandboxes.insert(sandbox_id, Arc::new(previous_record.clone()));
+        self.apply_sandbox(&network_state, &previous_record, Some(record), &unknown_rules, &mut linux)
     }
 
     /// Disconnects a container from its networks. Succeeds if it is not connected.
@@ -340,8 +342,9 @@ impl Net {
         self.in_host_netns(|| self.disconnect_in_current_netns(id, &record))
     }
 
-    /// When any container last started to disconnect, provided that container `id` is still connected. While this time keeps advancing, an
-    /// exited container may just be waiting for its turn.
+    /// Returns the time at which the most recent network disconnect of any container started, or `None` if container `id` is already
+    /// disconnected. Disconnects run one at a time. As long as this time advances, an exited container may be queued behind others instead
+    /// of stuck.
     pub fn last_disconnect_started_at(&self, id: &SandboxId) -> Option<SystemTime> {
         self.paths.queue_last_acquired_at(Queue::Leaving).filter(|_| self.paths.sandbox_file(id).exists())
     }
@@ -358,7 +361,8 @@ impl Net {
         let node_summary = self.node_summary_if_not_serving(&stored_record);
         let has_summary_only = node_summary.is_some();
         let node = if has_summary_only { node_summary } else { self.load_node_record()? };
-        let (base_state, mut linux) = (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
+        let (base_state, mut kernel_handle) =
+            (State { node, ..self.load_state_with_records(&[])? }, Linux::new(&self.paths));
         let names = self.sandbox_record_file_names()?;
         let other_records = names.iter().filter_map(|name| load(&self.paths.sandboxes_directory().join(name)).ok()?);
         let load_full_state = || -> Result<State> {
@@ -367,15 +371,16 @@ impl Net {
             state.sandboxes.remove(id);
             Ok(state)
         };
-        // Patch the shared rules only in a swarm. Outside of one, there is no agent that reconciles everything.
+        // Remove this container's entries from the shared nftables rules incrementally only in swarm mode, where the agent periodically
+        // repairs all rules. Outside a swarm there is no agent, so the rules are recomputed in full.
         let container_rules = base_state
             .node
             .as_ref()
             .and_then(|_| ContainerRules::for_container(&base_state, &stored_record, other_records));
         if container_rules.is_some_and(|container_rules| {
-            try_patch_shared_rules(&mut linux, &container_rules.ops_to_remove_container())
+            try_patch_shared_rules(&mut kernel_handle, &container_rules.ops_to_remove_container())
         }) {
-            self.tear_down_sandbox(&base_state, &stored_record, &SharedRules::Amended, &mut linux)?;
+            self.tear_down_sandbox(&base_state, &stored_record, &SharedRules::Amended, &mut kernel_handle)?;
             if !self.may_have_dns_records(&base_state, &stored_record) {
                 return Ok(());
             }
@@ -386,7 +391,7 @@ impl Net {
             &state,
             &stored_record,
             &self.expected_shared_rules(&state, Some(&stored_record), &stored_record),
-            &mut linux,
+            &mut kernel_handle,
         )?;
         self.write_local_dns_records(&state, std::iter::once(&*stored_record))
     }
@@ -435,11 +440,11 @@ impl Net {
     fn read_sandbox_records(&self) -> Result<Vec<Arc<SandboxRecord>>> {
         let read_record = |path: &Path| load(path).map_err(|error| Some(Error::from(error)))?.ok_or(None);
         let mut records = Vec::new();
-        for record in
+        for sandbox_record in
             self.records.get_each(&self.paths.sandboxes_directory(), &self.sandbox_record_file_names()?, read_record)
         {
-            match record {
-                Ok(record) => records.push(record),
+            match sandbox_record {
+                Ok(sandbox_record) => records.push(sandbox_record),
                 Err(Some(error)) => return Err(error),
                 // The record was removed meanwhile.
                 Err(None) => {}
@@ -448,7 +453,7 @@ impl Net {
         Ok(records)
     }
 
-    /// The names of the records' files, in order.
+    /// Returns the sorted names of the JSON files that store each container's network state.
     pub(crate) fn sandbox_record_file_names(&self) -> Result<Arc<Vec<String>>> {
         self.record_names.get(&self.paths.sandboxes_directory(), |directory| {
             let mut names = files::list_directory(directory)?;
@@ -494,16 +499,16 @@ impl Net {
     }
 
     /// Finds another container whose namespace has the same name, using the records' file names.
-    fn find_namespace_collision(&self, id: &SandboxId) -> Result<Option<SandboxId>> {
-        let name = names::sandbox_netns_name(id);
+    fn find_namespace_collision(&self, sandbox_id: &SandboxId) -> Result<Option<SandboxId>> {
+        let name = names::sandbox_netns_name(sandbox_id);
         Ok(self
             .connected_sandbox_ids()?
             .into_iter()
-            .find(|other| other != id && names::sandbox_netns_name(other) == name))
+            .find(|other| other != sandbox_id && names::sandbox_netns_name(other) == name))
     }
 
-    /// The shared nftables rules that the kernel is expected to have, given the container's previous configuration `previous_record`.
-    /// `state` does not include the container.
+    /// Computes the nftables rules, shared by all containers, that the kernel should have before a container's network configuration
+    /// changes. `previous_record` is that container's old configuration, and `state` holds the other containers.
     fn expected_shared_rules(
         &self,
         state: &State,
@@ -522,8 +527,8 @@ impl Net {
         SharedRules::Known(expected_plan)
     }
 
-    /// Reads the kernel state within `scope`. Unless the shared nftables rules were already updated incrementally, also reads them and adds
-    /// them to `desired_plan`.
+    /// Reads the current kernel configuration of the namespaces and interfaces in `scope`. If the nftables rules that all containers share
+    /// have not already been updated incrementally, it reads those too and adds their desired form to `desired_plan`.
     fn observe_with_shared_rules(
         &self,
         state: &State,
@@ -565,7 +570,8 @@ impl Net {
             desired_plan.namespaces.keys().filter(|netns| is_overlay_namespace(netns)).cloned().collect();
         let mut observed_state =
             self.observe_with_shared_rules(state, shared_rules, &mut desired_plan, scope, linux)?;
-        // A repeated request may follow one that was killed before it added the routes.
+        // Preserve the container's current default routes only if the requested configuration has changed. An identical request may be the
+        // retry of a connect that was killed before it added the routes.
         if let Some(previous_record) = previous_record.filter(|previous_record| previous_record.intent != record.intent)
         {
             preserve_default_routes(previous_record, &mut observed_state, &desired_plan);
@@ -602,7 +608,7 @@ impl Net {
         &self,
         state: &State,
         record: &SandboxRecord,
-        shared: &SharedRules,
+        shared_firewall_rules: &SharedRules,
         linux: &mut Linux,
     ) -> Result<()> {
         if state.alone {
@@ -610,7 +616,8 @@ impl Net {
         }
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed_state = self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
+        let mut observed_state =
+            self.observe_with_shared_rules(state, shared_firewall_rules, &mut desired_plan, scope, linux)?;
         desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
@@ -624,17 +631,21 @@ impl Net {
             ops.extend(addresses.into_iter().map(remove_address_op));
             // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
             // end.
-            let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
-            ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
+            let shared_firewall_rules = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
+            ops.extend(shared_firewall_rules.map(|(link, _)| Op::RaiseLink {
+                netns: sandbox_netns.clone(),
+                link,
+                up: false,
+            }));
         }
         ops.extend(diff::diff(&observed_state, &desired_plan).into_iter().map(|op| match op {
             Op::RemoveLink { netns: netns_id, link } => Op::RaiseLink { netns: netns_id, link, up: false },
-            other => other,
+            unchanged_op => unchanged_op,
         }));
         apply::execute_best_effort(linux, &ops)?;
         // A killed connect can leave a namespace file without a namespace.
         netns::remove(&record.sandbox.namespace)?;
-        if matches!(shared, SharedRules::Known(_)) {
+        if matches!(shared_firewall_rules, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
             self.save_fingerprint(state, linux);
             if is_host_firewall_missing(&observed_state) {
@@ -672,9 +683,9 @@ impl Net {
         // A network stays defined while it is in use, so no IPv6 rules are left over if no defined network has IPv6.
         let has_ipv6 = state.networks.values().any(|network| network.ipv6.is_some());
         for family in Family::ALL.into_iter().filter(|family| *family == Family::Ipv4 || has_ipv6) {
-            let has_family = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
+            let uses_ip_family = |network: &&&NetworkDefinition| family == Family::Ipv4 || network.ipv6.is_some();
             let bridges: Vec<String> =
-                networks.iter().filter(has_family).map(|network| plan::bridge_name(network)).collect();
+                networks.iter().filter(uses_ip_family).map(|network| plan::bridge_name(network)).collect();
             if let Err(failure) = foreign::sync_accept_rules(socket, family, &bridges) {
                 tracing::warn!(%failure, ?family, "cannot allow container traffic in the FORWARD chain");
             }

@@ -27,10 +27,10 @@ impl Net {
         }
         self.in_host_netns(|| {
             let _lock = self.paths.acquire_lock()?;
-            let state = self.load_state()?;
+            let network_state = self.load_state()?;
             self.networks.replace_default_bridge(spec, |previous_bridge| {
-                require_network_unused(&state, previous_bridge)?;
-                self.remove_host_link(&state, &plan::bridge_name(previous_bridge))
+                require_network_unused(&network_state, previous_bridge)?;
+                self.remove_host_link(&network_state, &plan::bridge_name(previous_bridge))
             })
         })
     }
@@ -54,8 +54,8 @@ impl Net {
         if let Some(dependent_network) =
             state.networks.values().find(|other| other.config_from.as_ref() == Some(&definition.name))
         {
-            let users = format!("network {}", dependent_network.name);
-            return Err(Error::NetworkInUse { name: definition.name, users });
+            let dependent_description = format!("network {}", dependent_network.name);
+            return Err(Error::NetworkInUse { name: definition.name, users: dependent_description });
         }
         require_network_unused(&state, &definition)?;
         state.networks.remove(&definition.id);
@@ -96,14 +96,14 @@ impl Net {
     }
 
     /// Removes a local network's link from the host.
-    pub(crate) fn remove_host_link(&self, state: &State, link: &str) -> Result<()> {
+    pub(crate) fn remove_host_link(&self, network_state: &State, link: &str) -> Result<()> {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_link_to_scope(&mut scope, &NetnsId::Host, link);
-        self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
-        let mut linux = Linux::new(&self.paths);
-        let observed_state = observe::observe_kernel_state(&mut linux, &scope, &desired_plan, Plan::default())?;
-        apply::execute_best_effort(&mut linux, &diff::diff(&observed_state, &desired_plan))?;
-        self.allow_bridge_forwarding(state, &mut linux);
+        self.plan_shared_firewall_rules(network_state, &mut desired_plan, &mut scope);
+        let mut kernel_handle = Linux::new(&self.paths);
+        let observed_state = observe::observe_kernel_state(&mut kernel_handle, &scope, &desired_plan, Plan::default())?;
+        apply::execute_best_effort(&mut kernel_handle, &diff::diff(&observed_state, &desired_plan))?;
+        self.allow_bridge_forwarding(network_state, &mut kernel_handle);
         Ok(())
     }
 }

@@ -32,8 +32,8 @@ impl Net {
         files::store_volatile(&self.paths.sandbox_file(id), record)?;
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         self.plan_shared_firewall_rules(&state, &mut desired_plan, &mut scope);
-        let mut linux = Linux::new(&self.paths);
-        let observed_state = observe::observe_kernel_state(&mut linux, &scope, &desired_plan, Plan::default())?;
-        apply::execute_until_error(&mut linux, &diff::diff(&observed_state, &desired_plan))
+        let mut kernel_handle = Linux::new(&self.paths);
+        let observed_state = observe::observe_kernel_state(&mut kernel_handle, &scope, &desired_plan, Plan::default())?;
+        apply::execute_until_error(&mut kernel_handle, &diff::diff(&observed_state, &desired_plan))
     }
 }

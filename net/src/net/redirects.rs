@@ -67,13 +67,18 @@ impl Net {
             files::store_volatile(&self.paths.sandbox_file(id), &record)?;
             self.set_sandbox_rules(&previous_record, &record, &mut linux)?;
             // The host forwards to its local tasks without the balancer.
-            let (state, mut desired_plan) = (self.load_state()?, Plan::default());
-            let shared_rules = self.expected_shared_rules(&state, Some(&previous_record), &record);
-            let observed_state =
-                self.observe_with_shared_rules(&state, &shared_rules, &mut desired_plan, Scope::new(), &mut linux)?;
+            let (network_state, mut desired_plan) = (self.load_state()?, Plan::default());
+            let shared_rules = self.expected_shared_rules(&network_state, Some(&previous_record), &record);
+            let observed_state = self.observe_with_shared_rules(
+                &network_state,
+                &shared_rules,
+                &mut desired_plan,
+                Scope::new(),
+                &mut linux,
+            )?;
             desired_plan.namespaces.retain(|netns, _| observed_state.namespaces.contains_key(netns));
             apply::execute_until_error(&mut linux, &diff::diff(&observed_state, &desired_plan))?;
-            self.sync_balancers_with_containers(state, &mut linux);
+            self.sync_balancers_with_containers(network_state, &mut linux);
             drop(lock);
             flush_unpublished_udp(&previous_record, &record, &mut linux);
             Ok(())
@@ -86,11 +91,11 @@ impl Net {
     /// [`Error::SandboxNotFound`] if the container is not connected. Also fails if the kernel rejects the rules.
     pub fn update_route_ports(&self, id: &SandboxId, ports: &[(u16, u16)]) -> Result<()> {
         self.in_host_netns(|| {
-            let (_lock, mut linux) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
+            let (_lock, mut kernel_handle) = (self.paths.acquire_lock()?, Linux::new(&self.paths));
             let previous_record = self.load_sandbox_record(id)?;
             let record = SandboxRecord { route_ports: ports.to_vec(), ..previous_record.clone() };
             files::store_volatile(&self.paths.sandbox_file(id), &record)?;
-            self.set_sandbox_rules(&previous_record, &record, &mut linux)
+            self.set_sandbox_rules(&previous_record, &record, &mut kernel_handle)
         })
     }
 
@@ -102,7 +107,7 @@ impl Net {
     /// Applies the rules for `record` in the container's namespace. If the current rules match `before`, applies only
     /// the differences.
     fn set_sandbox_rules(&self, before: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) -> Result<()> {
-        // These rules do not depend on other containers.
+        // Load only the node's record, because the nftables rules inside a container's network namespace do not depend on other containers.
         let state = State { node: self.load_node_record()?, ..State::default() };
         let netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let firewall_op = |plan_firewall: fn(&State, &SandboxRecord) -> Option<Firewall>| {
@@ -130,8 +135,8 @@ fn dns_redirect_needs_nat(id: &SandboxId, result: Result<()>) -> Result<bool> {
     }
 }
 
-/// Deletes the UDP conntrack entries, on the host and in the container, for port mappings that it had `previous_record` and no
-/// longer has.
+/// Deletes the UDP conntrack entries for published ports that are in `previous_record` but no longer in `record`. Entries are deleted both
+/// on the host and in the container's network namespace.
 fn flush_unpublished_udp(previous_record: &SandboxRecord, record: &SandboxRecord, linux: &mut Linux) {
     let port_pairs = |record: &SandboxRecord| -> BTreeSet<(u16, u16)> {
         let published_ports = record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published);
@@ -146,29 +151,31 @@ fn flush_unpublished_udp(previous_record: &SandboxRecord, record: &SandboxRecord
     }
     let container_addresses: BTreeSet<IpAddr> =
         record.sandbox.endpoints.iter().flat_map(|endpoint| endpoint.addresses()).collect();
-    let is_stale = |connection: &Connection| {
+    let uses_unpublished_port = |connection: &Connection| {
         connection.is_udp()
             && container_addresses.contains(&connection.reply_source)
             && unpublished_ports.contains(&(connection.destination_port, connection.reply_source_port))
     };
-    linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), is_stale);
-    linux.flush_conntrack(&NetnsId::Host, is_stale);
+    linux.flush_conntrack(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)), uses_unpublished_port);
+    linux.flush_conntrack(&NetnsId::Host, uses_unpublished_port);
 }
 
 /// Deletes untranslated UDP conntrack entries for newly published ports. Otherwise a client that sends continuously
 /// would never be forwarded.
-pub(crate) fn flush_untranslated_udp(ports: &[u16], linux: &mut Linux) {
+pub(crate) fn flush_untranslated_udp(ports: &[u16], kernel_handle: &mut Linux) {
     if ports.is_empty() {
         return;
     }
     // Exclude outgoing traffic to a remote server with the same port, such as DNS.
     let mut host_addresses = BTreeSet::new();
     for family in Family::ALL {
-        let link_addresses =
-            linux.route_socket(&NetnsId::Host).ok().and_then(|socket| route::list_link_addresses(socket, family).ok());
+        let link_addresses = kernel_handle
+            .route_socket(&NetnsId::Host)
+            .ok()
+            .and_then(|socket| route::list_link_addresses(socket, family).ok());
         host_addresses.extend(link_addresses.into_iter().flatten().map(|(_, address)| address.addr()));
     }
-    linux.flush_conntrack(&NetnsId::Host, |connection| {
+    kernel_handle.flush_conntrack(&NetnsId::Host, |connection| {
         connection.is_udp()
             && !connection.is_dnat()
             && ports.contains(&connection.destination_port)
@@ -189,14 +196,15 @@ pub(super) fn flush_container_conntrack(record: &SandboxRecord, linux: &mut Linu
     });
 }
 
-/// Deletes the DNAT conntrack entries of a container that has left the network through which its ports were published. If it is still on
-/// that network but its ports now use another, only UDP flows are reset, because connections reply from the address they reached.
+/// Deletes stale DNAT conntrack entries when a container's published ports move to another of its networks. If the container has left the
+/// old network, all its entries are deleted. If it is still attached, only UDP entries are deleted, because TCP connections keep replying
+/// from the old address.
 pub(super) fn flush_conntrack_after_network_change(
     previous_record: &SandboxRecord,
     record: &SandboxRecord,
     linux: &mut Linux,
 ) {
-    let is_retained =
+    let is_still_attached =
         |old: &Endpoint| record.sandbox.endpoints.iter().any(|endpoint| endpoint.addresses().eq(old.addresses()));
     let ipv4 = ports::published_ipv4_address(&previous_record.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&previous_record.sandbox.endpoints).map(IpAddr::from);
@@ -204,7 +212,7 @@ pub(super) fn flush_conntrack_after_network_change(
         .sandbox
         .endpoints
         .iter()
-        .filter(|endpoint| !is_retained(endpoint))
+        .filter(|endpoint| !is_still_attached(endpoint))
         .flat_map(|endpoint| endpoint.addresses());
     if removed_endpoints.any(|address| [ipv4, ipv6].contains(&Some(address))) {
         return flush_container_conntrack(previous_record, linux);

@@ -10,11 +10,11 @@ use crate::model::results::{Finding, Sandbox};
 use crate::plan::bridge_name;
 use crate::state::State;
 
-/// Fails if `sandbox` needs a new bridge whose subnet is taken. `state` does not have the sandbox yet.
-pub(super) fn check_new_bridges(state: &State, sandbox: &Sandbox) -> Result<()> {
-    for network in sandbox.endpoints.iter().filter_map(|endpoint| state.networks.get(&endpoint.network)) {
+/// Fails if `sandbox` needs a new bridge whose subnet is taken. `network_state` does not have the sandbox yet.
+pub(super) fn check_new_bridges(network_state: &State, sandbox: &Sandbox) -> Result<()> {
+    for network in sandbox.endpoints.iter().filter_map(|endpoint| network_state.networks.get(&endpoint.network)) {
         if needs_host_route(network)
-            && !state.is_network_in_use(network)
+            && !network_state.is_network_in_use(network)
             && host_links::find_host_link(&bridge_name(network))?.is_none()
             && let Some(Finding { problem, remedy, .. }) = find_conflict(network, &host_links::read_host_routes()?)
         {
@@ -25,9 +25,9 @@ pub(super) fn check_new_bridges(state: &State, sandbox: &Sandbox) -> Result<()> 
 }
 
 /// Reports each network whose subnet is taken.
-pub(super) fn diagnose(state: &State) -> Result<Vec<Finding>> {
+pub(super) fn diagnose(network_state: &State) -> Result<Vec<Finding>> {
     let routes = host_links::read_host_routes()?;
-    let networks = state.networks.values().filter(|network| needs_host_route(network));
+    let networks = network_state.networks.values().filter(|network| needs_host_route(network));
     Ok(networks.filter_map(|network| find_conflict(network, &routes)).collect())
 }
 

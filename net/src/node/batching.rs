@@ -1,4 +1,5 @@
-//! Splits a large change of the node's intent into batches, so that starting a container waits for at most one batch.
+//! Splits a large change to the node's overlay networks and services into smaller batches. A starting container then waits for the network
+//! lock for at most one batch instead of the whole change.
 //!
 //! Used by `node`. Invariant: each batch is a valid `NodeIntent` that includes everything that already existed and is still desired, so a
 //! process that dies between two batches leaves nothing half created.
@@ -10,10 +11,11 @@ use crate::model::intent::NodeIntent;
 
 /// Number of new services created per batch.
 const BATCH_SIZE: usize = 250;
-/// The cost of setting up one network with its namespaces and links, measured in services.
+/// The weight of one new overlay network when a batch of network changes is sized; one new service has a weight of 1. A network costs more
+/// because it needs namespaces and interfaces.
 const NETWORK_COST: usize = 25;
 
-/// A network, or a service on it.
+/// One item in a batch of network changes: an overlay network if the service ID is `None`, otherwise a service on that network.
 type BatchItem<'a> = (&'a NetworkId, Option<&'a ServiceId>);
 
 /// The networks and services that are missing from `applied_intent`.
@@ -23,8 +25,10 @@ fn new_networks_and_services<'a>(
 ) -> impl Iterator<Item = BatchItem<'a>> {
     let existing_networks: HashSet<&NetworkId> = applied_intent.networks.iter().map(|network| &network.id).collect();
     let networks = intent.networks.iter().map(|network| &network.id).filter(move |id| !existing_networks.contains(id));
-    let services =
-        intent.services.diff_against(&applied_intent.services).filter_map(|(old, new)| new.filter(|_| old.is_none()));
+    let services = intent
+        .services
+        .diff_against(&applied_intent.services)
+        .filter_map(|(old, desired_service)| desired_service.filter(|_| old.is_none()));
     networks.map(|id| (id, None)).chain(services.map(|service| (&service.network, Some(&service.id))))
 }
 
@@ -34,7 +38,8 @@ pub(crate) fn first_batch(desired_intent: &NodeIntent, applied_intent: Option<&N
     let empty_intent = NodeIntent { networks: Vec::new(), ..desired_intent.without_endpoints_and_services() };
     let applied_intent = applied_intent.unwrap_or(&empty_intent);
     let mut new_items: Vec<BatchItem<'_>> = new_networks_and_services(desired_intent, applied_intent).collect();
-    // Each network comes before its services.
+    // Sort so that an overlay network is created no later than the services on it. A network's item has no service ID, and `None` sorts
+    // first.
     new_items.sort_unstable();
     let mut batch_cost = 0;
     let fits_in_batch = |(_, service): &BatchItem<'_>| {
@@ -46,15 +51,15 @@ pub(crate) fn first_batch(desired_intent: &NodeIntent, applied_intent: Option<&N
         return None;
     }
     let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred_items.contains(&(network, service));
-    let mut batch = desired_intent.clone();
-    batch.networks.retain(|network| !is_deferred(&network.id, None));
-    batch.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
-    batch.endpoints.retain(|endpoint| {
+    let mut partial_desired_state = desired_intent.clone();
+    partial_desired_state.networks.retain(|network| !is_deferred(&network.id, None));
+    partial_desired_state.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
+    partial_desired_state.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
         applied_intent.endpoint(network, endpoint.address).is_some()
             || !is_deferred(network, None) && !is_deferred(network, service)
     });
-    Some(batch)
+    Some(partial_desired_state)
 }
 
 #[cfg(test)]

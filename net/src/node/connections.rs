@@ -49,7 +49,8 @@ pub(super) struct StaleConnections {
 }
 
 impl StaleConnections {
-    /// Selects the conntrack entries to check: those in the host and load balancer namespaces for which `is_changed` is true.
+    /// Prepares the cleanup of stale conntrack entries. It covers the host's network namespace and each load balancer's, if `is_changed`
+    /// returns true for that namespace.
     pub(super) fn new(
         state: &State,
         lost_backends: Option<Vec<OverlayEndpoint>>,
@@ -61,7 +62,8 @@ impl StaleConnections {
         Self { state: state.clone(), lost: lost_backends, changed: changed_namespaces, misleading: BTreeSet::new() }
     }
 
-    /// Also checks the conntrack entries of UDP flows in these namespaces.
+    /// Extends the conntrack cleanup to UDP flows in `misrouted_namespaces`, the network namespaces in which a flow may still be translated
+    /// to an outdated destination.
     pub(super) fn with_udp_flows(self, misrouted_namespaces: BTreeSet<NetnsId>) -> Self {
         Self { misleading: misrouted_namespaces, ..self }
     }
@@ -71,12 +73,13 @@ impl StaleConnections {
         Self { misleading: self.changed.clone(), ..self }
     }
 
-    /// Splits off the work for removed backends and misrouted UDP flows, which can run in the background: no task's
-    /// stop waits for it.
+    /// Moves the conntrack cleanup for removed load balancer backends and misrouted UDP flows out of `self` and returns it. That cleanup
+    /// can run in the background, because stopping a task does not depend on it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let removed_backends =
-            self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
+        let removed_backends = self.lost.as_mut().map(|lost_backends| {
+            lost_backends.extract_if(.., |lost_backends| !is_endpoint_reachable(intent, lost_backends)).collect()
+        });
         let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
             (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed_namespaces = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
@@ -90,30 +93,31 @@ impl StaleConnections {
     }
 
     /// Deletes the stale conntrack entries.
-    pub(super) fn flush(self, linux: &mut Linux) {
+    pub(super) fn flush(self, kernel_handle: &mut Linux) {
         let Some(node) = &self.state.node else { return };
         let at_host = node.ingress_gateway_address.is_some() && self.changed.contains(&NetnsId::Host);
         let udp_ports = if at_host { node.intent.services.published_ports(PortProtocol::Udp) } else { Vec::new() };
-        let run_pass = |is_last, linux: &mut Linux| {
-            let drain_pass = DrainPass { is_last, has_spared: Cell::new(false) };
-            flush_lost_backend_connections(node, linux, self.lost.as_deref(), &self.changed, &drain_pass);
-            flush_local_udp_flows(&self.state, node, &udp_ports, &drain_pass, linux);
+        let run_pass = |is_final_pass, kernel_handle: &mut Linux| {
+            let drain_pass = DrainPass { is_last: is_final_pass, has_spared: Cell::new(false) };
+            flush_lost_backend_connections(node, kernel_handle, self.lost.as_deref(), &self.changed, &drain_pass);
+            flush_local_udp_flows(&self.state, node, &udp_ports, &drain_pass, kernel_handle);
             drain_pass.has_spared.get()
         };
-        let has_spared = run_pass(false, linux);
-        udp_conntrack::flush_misrouted_udp_flows(&self.state, node, &self.misleading, linux);
+        let has_deferred_flows = run_pass(false, kernel_handle);
+        udp_conntrack::flush_misrouted_udp_flows(&self.state, node, &self.misleading, kernel_handle);
         // Make conntrack treat existing senders to the mesh's UDP ports as new flows.
-        flush_untranslated_udp(&udp_ports, linux);
-        if has_spared {
+        flush_untranslated_udp(&udp_ports, kernel_handle);
+        if has_deferred_flows {
             thread::sleep(FIRST_REPLY_GRACE);
-            run_pass(true, linux);
+            run_pass(true, kernel_handle);
         }
     }
 }
 
 /// One pass over the connections of draining backends.
 struct DrainPass {
-    /// Whether this is the last pass, which runs after [`FIRST_REPLY_GRACE`] has elapsed.
+    /// Whether this is the final scan of the conntrack entries of draining backends. It runs after the backends have had
+    /// [`FIRST_REPLY_GRACE`] to answer new UDP clients.
     is_last: bool,
     has_spared: Cell<bool>,
 }
@@ -193,9 +197,9 @@ impl FlushState {
             stale_connections.misleading.extend(queued_flush.misleading);
         }
         self.next = Some(stale_connections);
-        let is_idle = self.present.is_none();
+        let no_flush_running = self.present.is_none();
         self.present.get_or_insert_default();
-        is_idle
+        no_flush_running
     }
 
     /// Takes the next queued conntrack flush, after the current one has ended.
@@ -206,7 +210,7 @@ impl FlushState {
     }
 
     fn removed_backends(&self) -> impl Iterator<Item = &OverlayEndpoint> {
-        self.present.iter().chain(self.next.iter().flat_map(|next| &next.lost)).flatten()
+        self.present.iter().chain(self.next.iter().flat_map(|queued_flush| &queued_flush.lost)).flatten()
     }
 }
 
@@ -245,10 +249,10 @@ fn flush_local_udp_flows(
     linux: &mut Linux,
 ) {
     let Some(ingress_network) = node.ingress_network().filter(|_| !published_ports.is_empty()) else { return };
-    let is_not_serving =
+    let is_inactive_backend =
         |endpoint: &Endpoint| endpoint.network == ingress_network.id && !node.is_endpoint_serving(endpoint);
     let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
-    let draining_sandboxes = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_not_serving));
+    let draining_sandboxes = sandboxes.filter(|sandbox| sandbox.endpoints.iter().any(is_inactive_backend));
     let dnat_targets = draining_sandboxes.flat_map(|sandbox| {
         let ipv6 = ports::published_ipv6_address(&sandbox.endpoints).map(IpAddr::from);
         ports::published_ipv4_address(sandbox).map(IpAddr::from).into_iter().chain(ipv6)
@@ -269,27 +273,30 @@ fn flush_local_udp_flows(
 fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
-    lost: Option<&[OverlayEndpoint]>,
+    lost_backends: Option<&[OverlayEndpoint]>,
     changed_namespaces: &BTreeSet<NetnsId>,
     drain_pass: &DrainPass,
 ) {
-    if lost.is_some_and(<[_]>::is_empty) {
+    if lost_backends.is_some_and(<[_]>::is_empty) {
         return;
     }
     let has_changed_balancer = |network: &&OverlayIntent| {
         network.lb_address.is_some() && changed_namespaces.contains(&plan::balancer_namespace(network))
     };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
-        let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            lost.iter()
-                .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
-                .map(|lost| lost.address)
+        let addresses_on_network = |lost_backends: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+            lost_backends
+                .iter()
+                .filter(|lost_backends| may_have_stale_connections(&node.intent, network, lost_backends))
+                .map(|lost_backends| lost_backends.address)
                 .collect()
         };
-        let lost = lost.map(addresses_on_network);
-        let source_filter = match &lost {
-            Some(lost) if lost.is_empty() => continue,
-            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
+        let lost_backends = lost_backends.map(addresses_on_network);
+        let source_filter = match &lost_backends {
+            Some(lost_backends) if lost_backends.is_empty() => continue,
+            Some(lost_backends) if lost_backends.len() == 1 && network.ipv6_subnet.is_none() => {
+                lost_backends.first().copied()
+            }
             _ => None,
         };
         let is_serving = |backend| {
@@ -301,7 +308,7 @@ fn flush_lost_backend_connections(
             let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
             connection.is_dnat()
                 && network.subnet_containing(backend).is_some()
-                && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
+                && lost_backends.as_ref().is_none_or(|lost_backends| lost_backends.contains(&backend))
                 && is_serving(backend)
                     .is_none_or(|is_serving| !is_serving && drain_pass.should_move_connection(connection))
         });

@@ -3,9 +3,10 @@
 //! Called by the swarm agent. Invariant: the intent is on disk before the kernel changes, and kernel objects that belong to no intent are
 //! found by name, so the next call sees everything that a killed call left.
 //!
-//! There are three strategies, each a fallback for the one before: a [`PartialPlan`] for changed backends and services,
-//! without reading the kernel; a diff of the whole plan against the last one, reading only the namespaces that differ;
-//! and a full scan of everything but the containers that the [`ChangeTracker`] knows to be unchanged.
+//! Network changes are applied with the cheapest of three strategies, falling back to the next if needed. First, a [`PartialPlan`] updates
+//! only the changed load balancer backends and services, without reading kernel state. Second, the full desired state is compared with the
+//! previous one, and only the network namespaces that differ are read. Third, all kernel state is read, except for containers that the
+//! [`ChangeTracker`] reports as unchanged.
 
 pub(crate) mod batching;
 mod connections;
@@ -76,7 +77,8 @@ impl AppliedNodeState {
 /// The cached kernel state.
 #[derive(Debug, Default)]
 pub(crate) struct KernelCache {
-    /// The kernel state as last planned. It is `None` after a `PartialPlan` was applied, and is then recomputed on demand.
+    /// The full network configuration that was last applied to the kernel. An incremental update (`PartialPlan`) resets it to `None`, and
+    /// it is recomputed when next needed.
     plan: Option<Plan>,
     /// The digests of skep's nftables tables in the node's own namespaces. The host's tables are left out, because other processes change
     /// them too.
@@ -97,7 +99,8 @@ impl KernelCache {
         Self { digests: table_digests.flatten().collect(), plan: Some(plan), unsettled: failed_namespaces }
     }
 
-    /// Fills the cached table digests into these operations, and updates the cache as if they had succeeded.
+    /// Sets the `digest` field of each `AmendFirewall` operation from the cached hash of its nftables table, which saves reading the hash
+    /// from the kernel. Then updates the cached hashes as if the operations had succeeded.
     fn apply_partial_ops(&mut self, ops: &mut [Op]) {
         self.plan = None;
         for op in ops {
@@ -181,32 +184,37 @@ impl Net {
         let is_first_apply = applied_state.is_none();
         let (mut reconcile_pass, requested_intent) =
             self.start_reconcile_pass(desired_intent, previous_record.as_deref())?;
-        let is_fresh = |applied_state: &AppliedNodeState| {
+        let can_skip_scan = |applied_state: &AppliedNodeState| {
             applied_state.record != reconcile_pass.record && applied_state.last_scan.elapsed() < FULL_SCAN_INTERVAL
         };
-        let usable_state = applied_state.filter(|applied_state| verified_at.is_some() || is_fresh(applied_state));
+        let usable_state = applied_state.filter(|applied_state| verified_at.is_some() || can_skip_scan(applied_state));
         let applied_state = match usable_state
             .map(|applied_state| self.reconcile_incrementally(applied_state, verified_at, &mut reconcile_pass))
             .transpose()
         {
             Ok(Some(applied_state)) => applied_state,
-            outcome => {
-                if let Err(failure) = outcome {
+            incremental_result => {
+                if let Err(failure) = incremental_result {
                     tracing::debug!(%failure, "kernel state differs from the cache; running a full scan");
                 }
                 let is_conntrack_unknown = is_first_apply || previous_record.as_ref() != Some(&reconcile_pass.record);
                 self.reconcile_from_scratch(is_conntrack_unknown, &mut reconcile_pass)?
             }
         };
-        let ReconcilePass { state, record, mut linux, report, stale: stale_connections } = reconcile_pass;
-        let bridges = plan::bridges_in_use(&state);
+        let ReconcilePass { state: network_state, record: node_record, mut linux, report, stale: stale_connections } =
+            reconcile_pass;
+        let bridges = plan::bridges_in_use(&network_state);
         let stale_neighbours = previous_record
             .as_deref()
-            .map(|previous_record| neighbours::stale_vip_neighbours(&state, previous_record, &record))
+            .map(|previous_record| neighbours::stale_vip_neighbours(&network_state, previous_record, &node_record))
             .unwrap_or_default();
-        self.write_node_summary(&record, &state);
-        *self.lock_applied_state() =
-            Some(AppliedNodeState { state, record, requested: requested_intent, ..applied_state });
+        self.write_node_summary(&node_record, &network_state);
+        *self.lock_applied_state() = Some(AppliedNodeState {
+            state: network_state,
+            record: node_record,
+            requested: requested_intent,
+            ..applied_state
+        });
         drop(lock);
         neighbours::flush_stale_neighbours(&self.paths, &stale_neighbours);
         if let Some(stale_connections) = stale_connections {
@@ -216,54 +224,55 @@ impl Net {
         Ok(NodeReport { messages: linux.messages_sent(), ..report })
     }
 
-    /// Starts a pass with the valid, supported part of `desired`. Also returns `desired` if anything was left out.
+    /// Starts a network reconciliation, leaving out the parts of `desired` that are invalid or that this host does not support. If anything
+    /// was left out, the second result is the unfiltered `desired`.
     fn start_reconcile_pass(
         &self,
         desired: NodeIntent,
         previous_record: Option<&NodeRecord>,
     ) -> Result<(ReconcilePass, Option<NodeIntent>)> {
-        let (state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
+        let (network_state, mut linux) = (self.load_state_without_node()?, Linux::new(&self.paths));
         let previous_intent = previous_record.map(|record| &record.intent);
         let (supported_intent, unsupported_failures) =
             without_unsupported_encryption(&desired, previous_intent, &mut linux);
         let candidate_intent = supported_intent.as_ref().unwrap_or(&desired);
-        let (valid_intent, mut failures, omitted_members) =
+        let (valid_intent, mut network_errors, omitted_members) =
             match candidate_intent.validate_changes_since(previous_intent) {
                 Ok(()) => (supported_intent, Vec::new(), Vec::new()),
                 Err(_) => {
-                    let (mut valid_intent, failures) =
+                    let (mut valid_intent, network_errors) =
                         failure_domains::without_conflicting_networks(candidate_intent, previous_intent);
                     let omitted_members = failure_domains::remove_invalid_members(&mut valid_intent, previous_intent);
                     valid_intent.validate()?;
-                    (Some(valid_intent), failures, omitted_members)
+                    (Some(valid_intent), network_errors, omitted_members)
                 }
             };
-        failures.extend(unsupported_failures);
+        network_errors.extend(unsupported_failures);
         let (intent, requested_intent) = match valid_intent {
             Some(valid_intent) => (valid_intent, Some(desired)),
             None => (desired, None),
         };
-        let record = Arc::new(self.build_node_record(&state, previous_record, intent, &mut linux)?);
-        let state = State { node: Some(Arc::clone(&record)), ..state };
+        let record = Arc::new(self.build_node_record(&network_state, previous_record, intent, &mut linux)?);
+        let network_state = State { node: Some(Arc::clone(&record)), ..network_state };
         let report = NodeReport {
-            displaced: plan::displaced_mesh_ports(&state),
-            failures,
+            displaced: plan::displaced_mesh_ports(&network_state),
+            failures: network_errors,
             left_out: omitted_members,
             ..NodeReport::default()
         };
-        Ok((ReconcilePass { state, record, linux, report, stale: None }, requested_intent))
+        Ok((ReconcilePass { state: network_state, record, linux, report, stale: None }, requested_intent))
     }
 
-    /// Applies the changes since `applied`. If the desired network state is unchanged, `verified_at` is the start time of a full scan that
-    /// confirmed it. An error means that the kernel differs from the cached state.
+    /// Applies only the network changes made since `last_applied`. If the desired state is unchanged, `verified_at` is the start time of a
+    /// full scan that found the kernel to match it. An error means that the cached kernel state is wrong, so a full scan is needed.
     fn reconcile_incrementally(
         &self,
-        mut applied: AppliedNodeState,
+        mut last_applied: AppliedNodeState,
         verified_at: Option<Instant>,
         pass: &mut ReconcilePass,
     ) -> Result<AppliedNodeState> {
         let (path, record) = (self.paths.node_intent_file(), Arc::clone(&pass.record));
-        let partial_plan = PartialPlan::from_state_change(&applied.state, &pass.state);
+        let partial_plan = PartialPlan::from_state_change(&last_applied.state, &pass.state);
         // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
         match &partial_plan {
             Some(partial_plan)
@@ -271,20 +280,20 @@ impl Net {
                     && (partial_plan.changes.others.is_empty() || pass.state.has_no_old_shim()) =>
             {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
-                applied.file.write_changes(&path, &record, length, partial_plan.changes.clone())?;
+                last_applied.file.write_changes(&path, &record, length, partial_plan.changes.clone())?;
             }
-            _ if applied.file.has_no_delta() && applied.record == record => {}
-            _ => applied.file = RecordFile::write_full_file(&path, &record)?,
+            _ if last_applied.file.has_no_delta() && last_applied.record == record => {}
+            _ => last_applied.file = RecordFile::write_full_file(&path, &record)?,
         }
-        let partial_plan = partial_plan.filter(|_| applied.cache.unsettled.is_empty());
+        let partial_plan = partial_plan.filter(|_| last_applied.cache.unsettled.is_empty());
         let partial_plan = partial_plan.and_then(|partial_plan| Some((partial_plan.operations()?, partial_plan)));
         let partial_plan = match partial_plan {
             Some((ops, partial_plan)) => {
-                apply_partial_ops(&mut applied.cache, ops, &partial_plan, pass)?;
+                apply_partial_ops(&mut last_applied.cache, ops, &partial_plan, pass)?;
                 Some(partial_plan)
             }
             None => {
-                applied.cache = self.apply_plan_diff(&mut applied, pass)?;
+                last_applied.cache = self.apply_plan_diff(&mut last_applied, pass)?;
                 None
             }
         };
@@ -292,19 +301,23 @@ impl Net {
             (Some(scanned_at), _) => {
                 neighbours::raise_table_limits();
                 self.allow_bridge_forwarding(&pass.state, &mut pass.linux);
-                applied.names.write_record_files(&self.paths, &pass.state, None)?;
-                applied.last_scan = scanned_at;
+                last_applied.names.write_record_files(&self.paths, &pass.state, None)?;
+                last_applied.last_scan = scanned_at;
             }
-            (None, Some(partial_plan)) => applied.names.write_changed_records(&self.paths, &record, &partial_plan)?,
-            (None, None) => applied.names.write_record_files(&self.paths, &pass.state, Some(&applied.record))?,
+            (None, Some(partial_plan)) => {
+                last_applied.names.write_changed_records(&self.paths, &record, &partial_plan)?
+            }
+            (None, None) => {
+                last_applied.names.write_record_files(&self.paths, &pass.state, Some(&last_applied.record))?
+            }
         }
-        Ok(applied)
+        Ok(last_applied)
     }
 
     /// Reconciles with a full scan, ignoring the cached state.
     fn reconcile_from_scratch(&self, is_conntrack_unknown: bool, pass: &mut ReconcilePass) -> Result<AppliedNodeState> {
         let file = RecordFile::write_full_file(&self.paths.node_intent_file(), &pass.record)?;
-        let cache = self.repair_kernel_state(
+        let kernel_state_cache = self.repair_kernel_state(
             &pass.state,
             is_conntrack_unknown,
             self.change_tracker().subscribe_to_netlink(),
@@ -313,20 +326,30 @@ impl Net {
         )?;
         let mut names = OverlayDnsFiles::default();
         names.write_record_files(&self.paths, &pass.state, None)?;
-        let (state, record) = (pass.state.clone(), Arc::clone(&pass.record));
-        Ok(AppliedNodeState { state, record, requested: None, file, names, cache, last_scan: Instant::now() })
+        let (network_state, record) = (pass.state.clone(), Arc::clone(&pass.record));
+        Ok(AppliedNodeState {
+            state: network_state,
+            record,
+            requested: None,
+            file,
+            names,
+            cache: kernel_state_cache,
+            last_scan: Instant::now(),
+        })
     }
 
     /// If the desired network state is unchanged, scans the kernel, and returns the scan's start time if everything that was applied is
     /// intact. Runs without the lock, so that containers that start or stop do not wait. If one of them changes something meanwhile, the
     /// scan is repeated.
     fn verify_kernel_matches_intent(&self, desired_intent: &NodeIntent) -> Option<Instant> {
-        let is_desired = |applied_state: &&AppliedNodeState| applied_state.requested_intent() == desired_intent;
+        let matches_desired_state =
+            |applied_state: &&AppliedNodeState| applied_state.requested_intent() == desired_intent;
         let take_snapshot =
             |applied_state: &AppliedNodeState| (applied_state.record.clone(), applied_state.cache.unsettled.clone());
-        let (record, failed_namespaces) = self.lock_applied_state().as_ref().filter(is_desired).map(take_snapshot)?;
+        let (node_record, failed_namespaces) =
+            self.lock_applied_state().as_ref().filter(matches_desired_state).map(take_snapshot)?;
         let start_time = Instant::now();
-        let state = State { node: Some(record), ..self.load_state_without_node().ok()? };
+        let state = State { node: Some(node_record), ..self.load_state_without_node().ok()? };
         let (_, ops) = self
             .diff_kernel_against_plan(
                 &state,
@@ -361,8 +384,8 @@ impl Net {
         Ok((desired_plan, ops))
     }
 
-    /// Runs a full scan and applies what is missing. `is_conntrack_unknown` is set after a start or a change of intent, when it is unknown
-    /// which conntrack entries were already deleted.
+    /// Reads the kernel's full network configuration and corrects its differences from the desired state. `is_conntrack_unknown` is true
+    /// after an agent start or a change of the desired state, when stale conntrack entries may not have been deleted yet.
     pub(crate) fn repair_kernel_state(
         &self,
         state: &State,
@@ -393,33 +416,37 @@ impl Net {
         Ok(KernelCache::new(plan, failed_namespaces))
     }
 
-    /// Applies the difference from the cached state. An error means that the kernel differs from it. Failures in
-    /// namespaces that were just observed would only recur, and go into the report.
+    /// Applies the difference between the desired network state and the cached kernel state. An error means that the cache does not match
+    /// the kernel. Failures in network namespaces that were just read are added to the report instead, because a full scan would hit them
+    /// again.
     fn apply_plan_diff(&self, applied_state: &mut AppliedNodeState, pass: &mut ReconcilePass) -> Result<KernelCache> {
-        let ReconcilePass { state, record, linux, report, stale: stale_connections } = pass;
+        let ReconcilePass { state, record, linux: kernel_handle, report, stale: stale_connections } = pass;
         let KernelCache { plan, unsettled: failed_namespaces, .. } = std::mem::take(&mut applied_state.cache);
-        let plan = plan.map_or_else(|| self.desired_plan(&applied_state.state, linux).map(|(plan, _)| plan), Ok)?;
-        let lost = applied_state
+        let plan =
+            plan.map_or_else(|| self.desired_plan(&applied_state.state, kernel_handle).map(|(plan, _)| plan), Ok)?;
+        let lost_backends = applied_state
             .record
             .intent
             .endpoints_that_stop_serving(&record.intent)
-            .filter(|lost| lost.service.is_some());
-        let balancers_losing_backends: BTreeSet<NetnsId> =
-            lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
+            .filter(|lost_backends| lost_backends.service.is_some());
+        let balancers_losing_backends: BTreeSet<NetnsId> = lost_backends
+            .filter_map(|lost_backends| record.overlay_network(&lost_backends.network))
+            .map(plan::balancer_namespace)
+            .collect();
         let has_failed = |(netns, _): &(NetnsId, NetnsState)| failed_namespaces.contains(netns);
         let (retry_namespaces, cached_state): (BTreeMap<_, _>, BTreeMap<_, _>) =
             plan.namespaces.into_iter().partition(has_failed);
         let cached_state = Plan { namespaces: cached_state };
-        let (desired_plan, mut scope) = self.desired_plan(state, linux)?;
+        let (desired_plan, mut scope) = self.desired_plan(state, kernel_handle)?;
         scope.retain(|netns, _| {
             failed_namespaces.contains(netns)
                 || cached_state.namespaces.get(netns) != desired_plan.namespaces.get(netns)
         });
-        let is_touched = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
+        let is_netns_in_scope = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
         let (touched_state, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            desired_plan.namespaces.into_iter().partition(is_touched);
+            desired_plan.namespaces.into_iter().partition(is_netns_in_scope);
         let touched_state = Plan { namespaces: touched_state };
-        let mut observed_state = observe::observe_kernel_state(linux, &scope, &touched_state, cached_state)?;
+        let mut observed_state = observe::observe_kernel_state(kernel_handle, &scope, &touched_state, cached_state)?;
         observed_state
             .namespaces
             .iter_mut()
@@ -427,9 +454,11 @@ impl Net {
         preserve_container_routes(&mut observed_state, &touched_state);
         let ops = diff::diff(&observed_state, &touched_state);
         let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched_state);
-        let mut failed_domains = apply::execute_by_failure_domain(linux, &ops, |op| domains.failure_domain_of_op(op));
-        // Flush conntrack in every balancer that loses a backend, because a drained backend is removed without a rule change. Also flush
-        // where rule changes are applied late, because the lost backends are no longer known there.
+        let mut failed_domains =
+            apply::execute_by_failure_domain(kernel_handle, &ops, |op| domains.failure_domain_of_op(op));
+        // Flush stale conntrack entries in each load balancer that loses a backend, even if its rules are unchanged, because removing a
+        // drained backend changes no rule. Also flush a namespace whose earlier failed rule update is applied now, because the backends
+        // that it lost are no longer known.
         let needs_flush = |netns: &NetnsId| {
             balancers_losing_backends.contains(netns)
                 || ops_change_packet_rules(&ops, netns)
@@ -448,20 +477,20 @@ impl Net {
         report.failures.extend(failed_domains.into_iter().map(|(domain, error)| to_node_failure(domain, error)));
         report.operations = ops.len();
         if scope.contains_key(&NetnsId::Host) {
-            self.allow_bridge_forwarding(state, linux);
+            self.allow_bridge_forwarding(state, kernel_handle);
         }
         namespaces.extend(touched_state.namespaces);
         Ok(KernelCache::new(Plan { namespaces }, failing_namespaces.into_iter().flatten().collect()))
     }
 
-    /// Updates the balancers for a `state` in which a container's ports changed: they skip the tasks that the host
-    /// forwards to directly. The caller holds the lock. Failures are left to the next scan.
-    pub(crate) fn sync_balancers_with_containers(&self, state: State, linux: &mut Linux) {
+    /// Updates the load balancers after a container's published ports change, because they must exclude tasks to which the host forwards
+    /// traffic directly. The caller must hold the network lock. Errors are ignored, because the next full reconciliation repairs them.
+    pub(crate) fn sync_balancers_with_containers(&self, state: State, kernel_handle: &mut Linux) {
         let mut applied_state = self.lock_applied_state();
-        let is_current = |applied_state: &&mut AppliedNodeState| {
+        let is_cache_valid = |applied_state: &&mut AppliedNodeState| {
             applied_state.cache.unsettled.is_empty() && state.node.as_ref() == Some(&applied_state.record)
         };
-        let Some(applied_state) = applied_state.as_mut().filter(is_current) else { return };
+        let Some(applied_state) = applied_state.as_mut().filter(is_cache_valid) else { return };
         let Some(mut ops) = PartialPlan::from_state_change(&applied_state.state, &state)
             .and_then(|partial_plan| partial_plan.operations())
         else {
@@ -469,7 +498,7 @@ impl Net {
         };
         applied_state.cache.apply_partial_ops(&mut ops);
         applied_state.state = state;
-        if let Err(failure) = apply::execute_until_error(linux, &ops) {
+        if let Err(failure) = apply::execute_until_error(kernel_handle, &ops) {
             tracing::debug!(%failure, "cannot update the balancers incrementally");
         }
     }
@@ -478,13 +507,15 @@ impl Net {
     /// if it can be joined.
     pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
         let path = self.paths.network_outcomes_file();
-        // If the write fails, remove the file, because a missing file is safer than an outdated one.
+        // Delete the network status file if there is nothing to report or it cannot be written. Other processes would otherwise act on an
+        // outdated status.
         if outcomes.is_empty() || files::store_if_changed(&path, outcomes).is_err() {
             std::fs::remove_file(path).ok();
         }
     }
 
-    /// The last value given to [`Net::store_network_outcomes`]. An agent of an earlier release writes none.
+    /// Reads the setup status of each swarm network, as saved by [`Net::store_network_outcomes`]: an error message, or `None` if the
+    /// network is ready. Returns `None` if there is no status file, as with an agent of an earlier release.
     pub fn load_network_outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
         skep_common::files::load(&self.paths.network_outcomes_file()).ok().flatten()
     }
@@ -502,8 +533,8 @@ impl Net {
         self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stops sending routing mesh clients to this node's own tasks, which are all about to stop. If this fails, the
-    /// only cost is that the host's rules are planned in full for each task that stops while serving.
+    /// Removes all of this node's tasks from routing mesh load balancing at once, before they are stopped. A failure only costs time: the
+    /// host's nftables rules are then recomputed in full as each task stops.
     pub fn drain_local_tasks(&self) {
         let Ok(Some(mut intent)) = self.last_requested_intent() else { return };
         let on_mesh =
@@ -534,15 +565,15 @@ impl Net {
         let _lock = self.paths.acquire_lock()?;
         *self.change_tracker() = ChangeTracker::default();
         let mut state = self.load_state_without_node()?;
-        let mut linux = Linux::new(&self.paths);
+        let mut kernel_handle = Linux::new(&self.paths);
         *self.lock_applied_state() = None;
-        self.remove_dead_namespaces(&linux)?;
-        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut linux)?;
-        apply::execute_best_effort(&mut linux, &ops)?;
+        self.remove_dead_namespaces(&kernel_handle)?;
+        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut kernel_handle)?;
+        apply::execute_best_effort(&mut kernel_handle, &ops)?;
         // An unreadable state file must not prevent the node from leaving the swarm.
         connections::flush_mesh_connections(
             &State { node: self.load_node_record().ok().flatten(), ..state.clone() },
-            &mut linux,
+            &mut kernel_handle,
         );
         skep_common::files::remove_replaced(&self.paths.node_summary_file())?;
         delta_file::remove_file_and_delta(&self.paths.node_intent_file())?;
@@ -553,21 +584,23 @@ impl Net {
             self.remove_host_link(&state, &plan::bridge_name(&bridge))?;
             self.networks.delete_definition(&bridge.id)?;
         }
-        self.allow_bridge_forwarding(&state, &mut linux);
+        self.allow_bridge_forwarding(&state, &mut kernel_handle);
         Ok(())
     }
 
-    /// The node's full desired state, and the scope to observe.
-    fn desired_plan(&self, state: &State, linux: &mut Linux) -> Result<(Plan, Scope)> {
+    /// Computes the node's complete desired network configuration. Also returns the namespaces and interfaces whose kernel state must be
+    /// read for comparison.
+    fn desired_plan(&self, network_state: &State, kernel_handle: &mut Linux) -> Result<(Plan, Scope)> {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         scope.extend(self.list_node_namespaces()?.into_iter().map(|name| (NetnsId::Named(name), NetnsScope::Whole)));
-        if let Some(bridge) = state.gateway_bridge() {
+        if let Some(bridge) = network_state.gateway_bridge() {
             plan::add_link_to_scope(&mut scope, &NetnsId::Host, &outer_veth_name("ingress", bridge.id.as_str()));
         }
-        let has_namespace = |id: &&SandboxId| linux.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
-        let existing_sandboxes: BTreeSet<SandboxId> = state.sandboxes.keys().filter(has_namespace).cloned().collect();
-        plan::plan_node(state, &existing_sandboxes, &mut desired_plan, &mut scope)?;
-        self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
+        let has_namespace = |id: &&SandboxId| kernel_handle.namespace_exists(&NetnsId::Named(sandbox_netns_name(id)));
+        let existing_sandboxes: BTreeSet<SandboxId> =
+            network_state.sandboxes.keys().filter(has_namespace).cloned().collect();
+        plan::plan_node(network_state, &existing_sandboxes, &mut desired_plan, &mut scope)?;
+        self.plan_shared_firewall_rules(network_state, &mut desired_plan, &mut scope);
         Ok((desired_plan, scope))
     }
 
@@ -581,7 +614,7 @@ impl Net {
         Ok(())
     }
 
-    /// Namespace files that only a node's data plane has.
+    /// Lists the network namespaces that belong to swarm overlays and load balancers, excluding those of containers.
     fn list_node_namespaces(&self) -> Result<Vec<String>> {
         Ok(files::list_directory(&self.paths.namespaces_directory())?
             .into_iter()
@@ -592,12 +625,12 @@ impl Net {
 
 /// Executes the operations of a partial plan.
 fn apply_partial_ops(
-    cache: &mut KernelCache,
+    kernel_state_cache: &mut KernelCache,
     mut ops: Vec<Op>,
     partial_plan: &PartialPlan,
     pass: &mut ReconcilePass,
 ) -> Result<()> {
-    cache.apply_partial_ops(&mut ops);
+    kernel_state_cache.apply_partial_ops(&mut ops);
     apply::execute_until_error(&mut pass.linux, &ops)?;
     let is_changed = |netns: &NetnsId| {
         *netns != NetnsId::Host || partial_plan.publishes_udp_port() && ops_change_packet_rules(&ops, netns)
@@ -616,10 +649,11 @@ fn without_unsupported_encryption(
     previous_intent: Option<&NodeIntent>,
     linux: &mut Linux,
 ) -> (Option<NodeIntent>, Vec<NodeFailure>) {
-    let is_known = |id: &NetworkId| {
-        previous_intent.is_some_and(|previous_intent| previous_intent.networks.iter().any(|network| network.id == *id))
+    let was_already_configured = |network_id: &NetworkId| {
+        previous_intent
+            .is_some_and(|previous_intent| previous_intent.networks.iter().any(|network| network.id == *network_id))
     };
-    let is_new_encrypted = |network: &OverlayIntent| network.encrypted && !is_known(&network.id);
+    let is_new_encrypted = |network: &OverlayIntent| network.encrypted && !was_already_configured(&network.id);
     if !desired.networks.iter().any(is_new_encrypted) {
         return (None, Vec::new());
     }

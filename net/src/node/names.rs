@@ -13,7 +13,7 @@ use crate::state::delta_file;
 use crate::state::delta_file::DeltaWriter;
 use crate::state::{NodeRecord, State};
 
-/// The current content of the record files.
+/// For each overlay network, an in-memory copy of its DNS record file and the writer that saves changes to that file.
 #[derive(Debug, Default)]
 pub(super) struct OverlayDnsFiles(BTreeMap<NetworkId, (RecordFile, DeltaWriter<String, Answer>)>);
 
@@ -33,14 +33,14 @@ impl OverlayDnsFiles {
             let (new_index, old_index) =
                 (EndpointIndex::new(&node.intent), previous_record.map(|record| EndpointIndex::new(&record.intent)));
             for network in &node.intent.networks {
-                let is_unchanged =
+                let are_members_unchanged =
                     old_index.as_ref().is_some_and(|old_index| new_index.has_same_members(old_index, &network.id));
-                let written_file = match previous_files.remove(&network.id).filter(|_| is_unchanged) {
+                let written_file = match previous_files.remove(&network.id).filter(|_| are_members_unchanged) {
                     Some(written_file) => written_file,
                     None => {
-                        let names = overlay_records(state, &new_index, network);
-                        let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &names)?;
-                        (names, file)
+                        let dns_entries = overlay_records(state, &new_index, network);
+                        let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &dns_entries)?;
+                        (dns_entries, file)
                     }
                 };
                 self.0.insert(network.id.clone(), written_file);
@@ -58,7 +58,8 @@ impl OverlayDnsFiles {
         Ok(())
     }
 
-    /// Writes the records that changed in a partial plan of `full_record`.
+    /// Updates the overlay DNS record files for only the endpoints and services that an incremental network update changed. `full_record`
+    /// is the node's complete network state.
     ///
     /// # Errors
     /// A file cannot be written; all files must then be rewritten next time.

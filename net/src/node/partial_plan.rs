@@ -1,9 +1,9 @@
 //! Partial planning: plans only the backends and services that a change affects, so that the cost depends on the
 //! change. Does no I/O.
 //!
-//! One service's plan does not depend on another's. So the changed services are planned before and after, as if there
-//! were no others, and the diff of those two plans equals that of the full plans. Property (tested): its operations
-//! reach the full plan. For a larger change there is no partial plan, or it yields no operations.
+//! Each service's kernel configuration is independent of other services. Diffing the old and new configuration of only the changed services
+//! therefore gives the same operations as a full diff, which a property test verifies. For broader changes this module returns `None`, and
+//! the caller must compute a full diff.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -28,9 +28,9 @@ use crate::state::{NodeRecord, State};
 pub(crate) struct PartialPlan {
     pub(crate) before: State,
     pub(crate) after: State,
-    /// The overlays on which something differs.
+    /// The overlay networks on which an endpoint or a service was added, removed or changed.
     pub(crate) networks: BTreeSet<NetworkId>,
-    /// The endpoints and services that differ, as they are now.
+    /// The overlay endpoints and services that were added, changed or removed, with their new values.
     pub(super) changes: RecordChanges,
 }
 
@@ -64,9 +64,10 @@ impl PartialPlan {
             changed_endpoints().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
         let endpoint_delta =
             |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
-        let marked = |(before, now): &Difference<'_, ServiceIntent>| {
-            let marked = now.and_then(|service| Some((Arc::clone(service), new.service_firewall_mark(service)?)));
-            before.or(*now).map(|service| (service.key(), marked))
+        let service_with_fwmark = |(before, updated_service): &Difference<'_, ServiceIntent>| {
+            let service_with_fwmark =
+                updated_service.and_then(|service| Some((Arc::clone(service), new.service_firewall_mark(service)?)));
+            before.or(*updated_service).map(|service| (service.key(), service_with_fwmark))
         };
         Some(Self {
             before: restrict_state(before, old, endpoint_diffs.iter().filter_map(|(old, _)| *old).collect()),
@@ -74,13 +75,13 @@ impl PartialPlan {
             networks: networks.cloned().collect(),
             changes: RecordChanges {
                 entries: endpoint_diffs.iter().filter_map(endpoint_delta).collect(),
-                others: service_diffs.iter().filter_map(marked).collect(),
+                others: service_diffs.iter().filter_map(service_with_fwmark).collect(),
             },
         })
     }
 
-    /// The operations to apply; `None` if something shared between services changes, as it is unknown here whether
-    /// others still need it.
+    /// Returns the kernel operations for this incremental update. Returns `None` if they would change a kernel object that several services
+    /// share. A partial plan omits unchanged services, so it cannot tell whether they still need that object.
     pub(crate) fn operations(&self) -> Option<Vec<Op>> {
         // Connecting or disconnecting a container updates the host's rules, but not the balancers.
         let host_state = State { node: self.before.node.clone(), ..self.after.clone() };
@@ -123,14 +124,15 @@ impl PartialPlan {
     }
 }
 
-/// The endpoints of added, removed or changed containers: whether the host forwards to one directly depends on them.
+/// Returns the overlay endpoints of the local containers that were added, removed or changed. Their rules must be recomputed, because a
+/// container's configuration determines whether the host forwards traffic to it directly.
 fn changed_container_endpoints<'a>(
     old_state: &'a State,
     new_state: &'a State,
     intent: &'a NodeIntent,
 ) -> impl Iterator<Item = &'a OverlayEndpoint> {
-    let records_only_in = |state: &'a State, other: &'a State| {
-        state
+    let records_only_in = |network_state: &'a State, other: &'a State| {
+        network_state
             .sandboxes
             .iter()
             .filter(|(id, record)| other.sandboxes.get(*id) != Some(*record))
@@ -143,8 +145,9 @@ fn changed_container_endpoints<'a>(
         .filter_map(|attached_endpoint| intent.endpoint(&attached_endpoint.network, attached_endpoint.address.addr()))
 }
 
-/// The unchanged endpoints that belong in the partial plan: the other tasks of these services, and one remaining
-/// endpoint of each affected remote node, because a node's frames are accepted as long as it has any.
+/// Returns the unchanged overlay endpoints that an incremental update must still take into account. These are the other tasks of
+/// `services`, plus one endpoint of each affected remote node. The latter is needed because VXLAN traffic from a node is accepted only
+/// while it has an endpoint.
 fn unchanged_context_endpoints<'a>(
     intent: &NodeIntent,
     services: &BTreeSet<ServiceKey>,
@@ -155,11 +158,12 @@ fn unchanged_context_endpoints<'a>(
     nodes.remove(&intent.data_path_address);
     let is_unchanged = |endpoint: &&Arc<OverlayEndpoint>| !keys.contains(&endpoint.key());
     let tasks = services.iter().flat_map(|(network, service)| intent.endpoints.for_service(network, Some(service)));
-    let mut context: Endpoints = tasks.filter(is_unchanged).cloned().collect();
-    for task in context.iter() {
+    let mut unchanged_endpoints: Endpoints = tasks.filter(is_unchanged).cloned().collect();
+    for task in unchanged_endpoints.iter() {
         nodes.remove(&task.node_address);
     }
-    // Search the balancers first: nearly every node has one, and they are few.
+    // To find an unchanged endpoint for each remote node, search the load balancer endpoints first. Nearly every node has one, and that
+    // list is much shorter than the list of all endpoints.
     let balancer_endpoints = intent.networks.iter().flat_map(|network| intent.endpoints.for_service(&network.id, None));
     for endpoint in balancer_endpoints.chain(intent.endpoints.iter()) {
         if nodes.is_empty() {
@@ -167,10 +171,10 @@ fn unchanged_context_endpoints<'a>(
         }
         if nodes.contains(&endpoint.node_address) && is_unchanged(&endpoint) {
             nodes.remove(&endpoint.node_address);
-            context.insert(Arc::clone(endpoint));
+            unchanged_endpoints.insert(Arc::clone(endpoint));
         }
     }
-    context
+    unchanged_endpoints
 }
 
 /// The `NodeRecord` reduced to these services and endpoints.

@@ -1,4 +1,5 @@
-//! The node's record: the intent plus the choices made locally for it (marks, addresses, balancer), and how to read it.
+//! Builds and loads the `NodeRecord`. It holds the node's desired overlay network state together with the values chosen on this host:
+//! firewall marks, local addresses and the load balancer type (IPVS or nftables).
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -75,16 +76,16 @@ impl Net {
         let (mut underlay_mtu, is_local) = underlay_link_mtu(linux, intent.data_path_address)?;
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
         // Do not recreate every tunnel when the address disappears briefly, for example during a lease renewal.
-        if let Some(previous) =
-            previous_record.filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
+        if let Some(last_node_record) = previous_record
+            .filter(|last_node_record| !is_local && last_node_record.tunnel_address == intent.data_path_address)
         {
-            (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
+            (tunnel_address, underlay_mtu) = (last_node_record.tunnel_address, last_node_record.underlay_mtu);
         }
         // If there is no route at the moment, keep the previous IPsec source address.
         let ipsec_source = || find_ipsec_source_address(&intent).or_else(|| previous_record?.inner_address);
         let inner_address = if tunnel_address.is_unspecified() { ipsec_source() } else { None };
         let ingress_network = intent.networks.iter().find(|network| network.ingress && network.lb_address.is_some());
-        let current_address = previous_record.and_then(|record| record.ingress_gateway_address);
+        let current_address = previous_record.and_then(|node_record| node_record.ingress_gateway_address);
         Ok(NodeRecord {
             version: state::VERSION,
             marks: state::assign_service_marks(previous_record, &intent.services),
@@ -95,7 +96,7 @@ impl Net {
                 Some(_) => Some(current_address.map_or_else(|| allocate_mesh_address(state), Ok)?),
                 None => None,
             },
-            backend: self.select_balancer(previous_record.map(|record| record.backend)),
+            backend: self.select_balancer(previous_record.map(|node_record| node_record.backend)),
             mesh_entries: ingress_balancer_addresses(&intent),
             intent,
         })
@@ -104,9 +105,9 @@ impl Net {
 
 /// The host's source address towards the nodes on encrypted overlays. Connecting a datagram socket sends nothing.
 fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
-    let peer = intent.sealed.as_ref()?.first()?;
+    let ipsec_peer = intent.sealed.as_ref()?.first()?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    socket.connect((peer.node, intent.data_path_port)).ok()?;
+    socket.connect((ipsec_peer.node, intent.data_path_port)).ok()?;
     match socket.local_addr().ok()?.ip() {
         IpAddr::V4(address) => Some(address),
         IpAddr::V6(_) => None,
@@ -116,12 +117,12 @@ fn find_ipsec_source_address(intent: &NodeIntent) -> Option<Ipv4Addr> {
 /// Applies the changes made since the record was written.
 fn apply_record_delta(record: &mut NodeRecord, changes: RecordChanges) {
     let NodeRecord { intent, marks: firewall_marks, .. } = record;
-    for (key, endpoint) in changes.entries {
-        intent.endpoints.remove(&key);
+    for (entry_key, endpoint) in changes.entries {
+        intent.endpoints.remove(&entry_key);
         intent.endpoints.extend(endpoint);
     }
-    for (key, service_and_mark) in changes.others {
-        if let Some(service) = intent.services.remove(&key) {
+    for (entry_key, service_and_mark) in changes.others {
+        if let Some(service) = intent.services.remove(&entry_key) {
             firewall_marks.remove(&state::mark_key(&service));
         }
         if let Some((service, mark)) = service_and_mark {
@@ -152,9 +153,9 @@ fn allocate_mesh_address(state: &State) -> Result<Ipv4Addr> {
 
 /// Returns the MTU of the link that has `address`, and whether any link has it. If none does, or the link is the loopback, the MTU is the
 /// smallest among the links with a default route, over which the packets will leave.
-pub(crate) fn underlay_link_mtu(linux: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
+pub(crate) fn underlay_link_mtu(kernel_handle: &mut Linux, address: Ipv4Addr) -> Result<(u32, bool)> {
     let observe_error = |source| Error::Observe { what: "links", place: NetnsId::Host.to_string(), source };
-    let socket = linux.route_socket(&NetnsId::Host)?;
+    let socket = kernel_handle.route_socket(&NetnsId::Host)?;
     let mtu_of = |index| route::link_by_index(socket, index).ok().flatten().map(|link| link.mtu).filter(|mtu| *mtu > 0);
     let addresses = route::list_link_addresses(socket, Family::Ipv4).map_err(observe_error)?;
     let link_index =
@@ -180,7 +181,7 @@ mod tests {
     use crate::files::NetPaths;
 
     #[test]
-    fn node_keeps_its_recorded_load_balancer_type_and_local_address_on_reapply() {
+    fn rebuilding_node_network_record_preserves_ipvs_or_nftables_choice_and_local_ip() {
         let directory = tempfile::tempdir().unwrap();
         let net = Net::open(NetPaths::new(directory.path().join("root"), directory.path().join("run"))).unwrap();
         let after = |before: Option<&NodeRecord>| {

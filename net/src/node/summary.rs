@@ -1,8 +1,8 @@
-//! A summary of the node's record for processes other than the agent: the full record grows with the swarm, and every
-//! task's shim would read it under the lock.
+//! Maintains a small summary of the node's overlay network state (`NodeRecord`) for processes other than the agent. The full record grows
+//! with the swarm, and every container's shim would otherwise read it while holding the network lock.
 //!
-//! Invariant: a summary identifies the exact files that it summarizes. If it does not match the current files, because of a kill or an
-//! earlier release, it is ignored and the full record is read.
+//! Invariant: the summary file stores the `FileStamp` of each `NodeRecord` file that it was built from. The stamps differ if the agent was
+//! killed between writes or an earlier release wrote the record. Readers then ignore the summary and load the full record.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -19,10 +19,11 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 #[derive(Serialize, Deserialize)]
 struct NodeSummary {
-    /// The stamps of the `NodeRecord` file and of its delta file that this summary was made from.
+    /// Identifies the versions of the `NodeRecord` file and its delta file from which this summary was built. The summary is stale if
+    /// either file has changed.
     of: [Option<FileStamp>; 2],
     frame: Arc<NodeRecord>,
-    /// The ingress network addresses of local containers that get no clients.
+    /// The ingress network IP addresses of the local containers to which the routing mesh currently sends no traffic.
     passed_over: BTreeSet<Ipv4Addr>,
 }
 
@@ -45,7 +46,8 @@ impl Net {
         self.read_node_summary().map_or_else(|| self.load_node_record(), |summary| Ok(Some(summary.frame)))
     }
 
-    /// The `NodeRecord` without endpoints and services, if this container is known to serve no routing mesh clients.
+    /// Returns a reduced `NodeRecord`, without endpoints and services, from the node summary file. Returns `None` unless the summary shows
+    /// that the container in `record` receives no routing mesh traffic.
     pub(crate) fn node_summary_if_not_serving(&self, record: &SandboxRecord) -> Option<Arc<NodeRecord>> {
         let shows_not_serving = |summary: &NodeSummary| {
             summary
@@ -56,14 +58,15 @@ impl Net {
         self.read_node_summary().filter(shows_not_serving).map(|summary| summary.frame)
     }
 
-    /// Reads the summary if it is current. Always `None` in the agent, which has the full record.
+    /// Reads the summary file of the node's network state, or returns `None` if it is missing or stale. It always returns `None` in the
+    /// agent process, which has the full `NodeRecord` in memory.
     fn read_node_summary(&self) -> Option<NodeSummary> {
         if self.is_agent_process() {
             return None;
         }
         load::<NodeSummary>(&self.paths.node_summary_file())
             .ok()?
-            .filter(|summary| summary.of == self.node_file_stamps())
+            .filter(|node_summary| node_summary.of == self.node_file_stamps())
     }
 
     fn node_file_stamps(&self) -> [Option<FileStamp>; 2] {

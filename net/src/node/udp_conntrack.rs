@@ -1,6 +1,6 @@
-//! Deletes the conntrack entries of misrouted UDP flows. The kernel translates every datagram like the first from that
-//! port for as long as they keep coming: even to no backend, if the service had no task then, or to a service that no
-//! longer has the port or address.
+//! Deletes conntrack entries that send UDP traffic to the wrong destination. The kernel reuses the NAT decision for a flow's first datagram
+//! for as long as the client keeps sending from that port. A flow can therefore stay without a backend if the service had no task at first,
+//! or keep reaching a service that no longer has the port or address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,8 +30,8 @@ fn has_serving_task(intent: &NodeIntent, service: &ServiceIntent) -> bool {
         && intent.endpoints.for_service(&service.network, Some(&service.id)).any(|task| task.serving)
 }
 
-/// The namespaces in which a change may leave UDP flows misrouted. `old_intent` and `new_intent` need to contain only the affected
-/// services.
+/// Returns the network namespaces in which UDP conntrack entries may point to the wrong destination after the desired state changes from
+/// `old_intent` to `new_intent`. Both arguments may omit unaffected services.
 pub(super) fn misrouted_namespaces(old_intent: &NodeIntent, new_intent: &NodeIntent) -> BTreeSet<NetnsId> {
     let udp_ports_of = |intent: &NodeIntent, service: &ServiceIntent| -> BTreeSet<UdpPort> {
         intent
@@ -45,8 +45,9 @@ pub(super) fn misrouted_namespaces(old_intent: &NodeIntent, new_intent: &NodeInt
         let Some(network) = new_intent.networks.iter().find(|network| network.id == service.network) else { continue };
         let (old_ports, new_ports) = (udp_ports_of(old_intent, service), udp_ports_of(new_intent, service));
         let takes_any = !network.ingress || !new_ports.is_empty();
-        let has_vip_changed =
-            new_intent.service(&service.network, &service.id).is_some_and(|now| now.vip != service.vip);
+        let has_vip_changed = new_intent
+            .service(&service.network, &service.id)
+            .is_some_and(|updated_service| updated_service.vip != service.vip);
         if old_ports != new_ports
             || has_vip_changed
             || takes_any && has_serving_task(new_intent, service) && !has_serving_task(old_intent, service)
@@ -100,9 +101,9 @@ pub(super) fn flush_misrouted_udp_flows(
             let unspecified_ip: IpAddr =
                 if connection.destination.is_ipv4() { [0_u8; 4].into() } else { [0_u8; 16].into() };
             let is_port_published = |masqueraded| {
-                let is_published_at =
+                let is_port_published_on =
                     |address| published_ports.contains(&(connection.destination_port, address, masqueraded));
-                [None, Some(unspecified_ip), Some(connection.destination)].into_iter().any(is_published_at)
+                [None, Some(unspecified_ip), Some(connection.destination)].into_iter().any(is_port_published_on)
             };
             connection.is_udp()
                 && connection.is_dnat()
@@ -117,11 +118,11 @@ pub(super) fn flush_misrouted_udp_flows(
 }
 
 /// Whether the host forwarded a mesh port's connection directly to a local task.
-fn is_forwarded_to_local_task(state: &State, connection: &Connection) -> bool {
+fn is_forwarded_to_local_task(network_state: &State, connection: &Connection) -> bool {
     let matches_port =
         |port: &PublishedPort| port.protocol == PortProtocol::Udp && port.published == connection.destination_port;
     let is_reply_source = |endpoint: &Endpoint| endpoint.addresses().any(|address| address == connection.reply_source);
-    state.sandbox_records().any(|record| {
+    network_state.sandbox_records().any(|record| {
         record.intent.endpoints.iter().flat_map(|endpoint| &endpoint.published).any(matches_port)
             && record.sandbox.endpoints.iter().any(is_reply_source)
     })

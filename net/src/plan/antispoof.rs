@@ -1,8 +1,8 @@
 //! Anti-spoofing rules: the source MAC and IP addresses of frames from containers are checked at the bridge port.
 //!
-//! Without them, a container that can send raw frames could impersonate a neighbour, the gateway or a service. A packet
-//! with a legitimate source costs one lookup. Unassigned addresses remain usable, for example by containers that route
-//! for others or share a virtual IP. On an overlay, the swarm assigns the whole subnet.
+//! Without anti-spoofing rules, a container that can send raw frames could impersonate another container, the gateway or a service. A
+//! packet with a legitimate source address costs one nftables set lookup. Addresses that skep has not assigned stay usable, for example by
+//! containers that act as routers or share a virtual IP; on an overlay network the whole subnet counts as assigned.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -80,7 +80,7 @@ impl BridgeMember {
         self.addresses
             .iter()
             .filter(move |address| Family::from_address(**address) == family)
-            .map(|it| ruleset::octets(*it))
+            .map(|ip_address| ruleset::octets(*ip_address))
     }
 
     /// The nftables set key of this bridge member: `port . MAC address`.
@@ -146,16 +146,17 @@ fn host_antispoof_table(state: &State) -> Option<Firewall> {
             bridge_members.iter().flat_map(|member| member.address_keys(Family::Ipv6)),
         ),
     ]);
-    let by_port = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
-    // A frame with its sender's assigned IPv6 address never reaches its network's chain.
-    let tagged = (!isolated_ports.is_empty()).then(|| {
+    let port_dispatch_rule = vec![ruleset::load_incoming_link(), E::VerdictMap { map: NETWORKS.to_owned() }];
+    // Match VLAN-tagged frames from isolated bridge ports in the base chain. A frame with a valid IPv6 source address is accepted there, so
+    // it never reaches the isolation rule in the per-network chain.
+    let vlan_frame_match = (!isolated_ports.is_empty()).then(|| {
         maps.push(build_deduplicated_set(ISOLATED_PORTS_SET, &[Key::Link], isolated_ports.into_iter()));
         concat_rule([
             source_match::match_other_ethertypes(true),
             vec![ruleset::load_incoming_link(), E::InSet { set: ISOLATED_PORTS_SET.to_owned() }],
         ])
     });
-    chains.push(antispoof_chain(None, tagged, &by_port));
+    chains.push(antispoof_chain(None, vlan_frame_match, &port_dispatch_rule));
     Some(Firewall::new(Ruleset { layer: Layer::Frames, maps, chains }))
 }
 
@@ -179,8 +180,9 @@ fn mesh_bridge_member(state: &State, network: &NetworkDefinition) -> Option<Brid
 /// If IP rules isolate containers instead of the bridge, drops the frames that bypass those rules. A bridge without a
 /// host address is exempt: it may connect to the user's own network.
 fn drop_icc_bypass(state: &State, network: &NetworkDefinition) -> Option<Rule> {
-    let is_needed = !network.icc && state.kernel.ipv4.filters_bridged && network.host_has_gateway_address(Family::Ipv4);
-    is_needed
+    let needs_drop_rule =
+        !network.icc && state.kernel.ipv4.filters_bridged && network.host_has_gateway_address(Family::Ipv4);
+    needs_drop_rule
         .then(|| concat_rule([source_match::match_other_ethertypes(network.ipv6.is_some()), ruleset::drop_packet()]))
 }
 
@@ -210,22 +212,26 @@ fn drop_spoofed_on_bridge(network: &NetworkDefinition) -> Vec<Rule> {
 /// An overlay's anti-spoofing rules, which exist as long as the network does.
 fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
     let ipv6_subnet = state.usable_ipv6_subnet(network);
-    let spoof_rules = drop_spoofed_frames(|field| {
+    let spoof_rules = drop_spoofed_frames(|source_address_field| {
         let subnets = network.subnets().map(|(subnet, _)| subnet);
-        match field.family() {
+        match source_address_field.family() {
             Some(Family::Ipv4) => subnets
-                .map(|subnet| ruleset::match_address_in_subnet(field.load_address_expression(0), subnet.into()))
+                .map(|subnet| {
+                    ruleset::match_address_in_subnet(source_address_field.load_address_expression(0), subnet.into())
+                })
                 .collect(),
             Some(Family::Ipv6) => {
-                let ipv6_subnet = ipv6_subnet
-                    .map(|subnet| ruleset::match_address_in_subnet(field.load_address_expression(0), subnet.into()));
-                let link_local =
-                    subnets.map(|subnet| ruleset::match_link_local_in_subnet(field.load_address_expression(0), subnet));
+                let ipv6_subnet = ipv6_subnet.map(|subnet| {
+                    ruleset::match_address_in_subnet(source_address_field.load_address_expression(0), subnet.into())
+                });
+                let link_local = subnets.map(|subnet| {
+                    ruleset::match_link_local_in_subnet(source_address_field.load_address_expression(0), subnet)
+                });
                 ipv6_subnet.into_iter().chain(link_local).collect()
             }
-            None => {
-                subnets.map(|subnet| ruleset::match_mac_in_subnet(field.load_address_expression(0), subnet)).collect()
-            }
+            None => subnets
+                .map(|subnet| ruleset::match_mac_in_subnet(source_address_field.load_address_expression(0), subnet))
+                .collect(),
         }
     });
     let has_port = network.lb_address.is_some() && !network.ingress;
@@ -253,12 +259,12 @@ fn ipsec_mark_chain() -> Chain {
 
 /// Builds the sets of allowed sources.
 fn allowed_source_sets(members: &[BridgeMember]) -> Vec<Map> {
-    let build_source_set = |name, key, family| {
-        let keys = members.iter().filter_map(|member| Some((member, member.port_and_mac_key()?)));
-        let keys = keys.flat_map(|(member, sender)| {
-            member.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
+    let build_source_set = |name, address_key_type, family| {
+        let keys = members.iter().filter_map(|bridge_member| Some((bridge_member, bridge_member.port_and_mac_key()?)));
+        let keys = keys.flat_map(|(bridge_member, sender)| {
+            bridge_member.address_keys(family).map(|address| [&sender[..], &address].concat()).collect::<Vec<_>>()
         });
-        build_deduplicated_set(name, &[Key::Link, Key::Mac, key], keys)
+        build_deduplicated_set(name, &[Key::Link, Key::Mac, address_key_type], keys)
     };
     vec![
         build_deduplicated_set(
@@ -313,7 +319,8 @@ fn antispoof_chain(balancer_port: Option<String>, forbidden_frames: Option<Rule>
     Chain::base_chain("guard", "filter", Hook::Prerouting, ANTISPOOF_PRIORITY, rules)
 }
 
-/// Drops frames that claim an address matched by the rules from `match_assigned`.
+/// Builds nftables rules that drop frames with a spoofed source MAC or IP address. For each source field, `match_assigned` returns the
+/// rules that match the assigned addresses to protect.
 fn drop_spoofed_frames(match_assigned: impl Fn(SourceField) -> Vec<Rule>) -> Vec<Rule> {
     let fields = [SourceField::Ipv4, SourceField::Arp, SourceField::Ipv6, SourceField::Advertisement, SourceField::Mac];
     let drop_rules = |field: SourceField| {

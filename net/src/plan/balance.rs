@@ -23,7 +23,8 @@ use crate::model::ruleset::{Value, Verdict, concat_rule};
 use crate::model::{Family, Firewall, NetnsState};
 use crate::plan::{TRANSPORTS, transport_protocols_set};
 
-/// The address family in which a table expresses the balanced addresses, which are stored as IPv4.
+/// Selects whether a load balancer's nftables rules use IPv4 or IPv6. Virtual IPs and backend addresses are stored as IPv4, and are mapped
+/// into an IPv6 subnet for the IPv6 rules.
 #[derive(Debug, Clone, Copy)]
 enum AddressMapping {
     Ipv4,
@@ -113,7 +114,7 @@ const CHOOSE_BACKEND_CHAIN: &str = "choose";
 /// The names of the nftables maps that look up a service.
 #[derive(Clone, Copy)]
 struct ServiceMapNames {
-    /// The map keyed by virtual address.
+    /// The name of the nftables map that looks up a service by its virtual IP.
     addresses: &'static str,
     /// The map keyed by published port.
     ports: &'static str,
@@ -122,11 +123,11 @@ struct ServiceMapNames {
 const TO_CHAINS: ServiceMapNames = ServiceMapNames { addresses: "addresses", ports: "ports" };
 const TO_MARKS: ServiceMapNames = ServiceMapNames { addresses: "marked-addresses", ports: "marked-ports" };
 
-/// Marks packets for IPVS, and balances the rest as [`NftablesBalancer`] does: UDP, because IPVS sends a client to the
-/// same backend until that is gone; services with an idle timeout, because IPVS has only a global one; and
-/// source-hashed services, because IPVS would choose a different backend than nodes without it. Where IPVS delays port
-/// reuse, it gets only what nftables cannot do. Both know all services, so that connections survive a service's move
-/// from one to the other.
+/// A load balancer that marks packets for IPVS, and falls back to the rules of [`NftablesBalancer`] in three cases. UDP falls back because
+/// IPVS keeps a client on one backend until that backend is removed. Services with an idle timeout fall back because IPVS has only a global
+/// timeout. Source-hashed services fall back because nodes with and without IPVS must choose the same backend. On kernels where IPVS delays
+/// the reuse of client ports, it handles only what nftables cannot. Every service is configured in both, so that open connections survive a
+/// switch between them.
 struct IpvsBalancer;
 
 impl LoadBalancer for IpvsBalancer {
@@ -138,7 +139,8 @@ impl LoadBalancer for IpvsBalancer {
             Balance::RoundRobin => !config.delays_reuse,
             Balance::LeastConnections => true,
         };
-        // Only a connection's first packet traverses the NAT rules, and it still has its mark then.
+        // The NAT rules can recognise IPVS traffic by its packet mark. Only a connection's first packet traverses those rules, and that
+        // packet still carries the mark.
         let mut ruleset = nat_ruleset(config, AddressMapping::Ipv4, Some(ruleset::match_marked_packet));
         ruleset.maps.extend(build_service_lookup_maps(
             config,
@@ -173,7 +175,8 @@ impl LoadBalancer for NftablesBalancer {
     }
 }
 
-/// Balances the corresponding IPv6 addresses, with nftables on every kernel: one implementation is enough.
+/// Adds load balancing rules for the services' IPv6 addresses in `subnet`. IPv6 always uses nftables, even if IPVS is available, to avoid a
+/// second implementation.
 pub(crate) fn add_ipv6_balancing(config: &BalancerConfig, subnet: Ipv6Net, netns_state: &mut NetnsState) {
     netns_state.firewall_ipv6 = Some(Firewall::new(nat_ruleset(config, AddressMapping::Ipv6(subnet), None)));
 }
@@ -233,7 +236,8 @@ fn dnat_chains(
     ));
     let slot = || vec![ruleset::load_connection_mark()];
     let dnat_to_backend = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
-    // A packet may see the rules from before a change and the map from after it. If its slot is gone, it uses the service's first slot.
+    // Fall back to the service's first backend if the chosen backend index is not in the map. During an update, a packet may pick the index
+    // with the old rules and look it up in the new map.
     let first_slot_mask = vec![E::Mask { mask: (!(SLOTS - 1)).to_ne_bytes().to_vec() }];
     let mut entry_rules =
         Vec::from_iter(ipvs_match.map(|ipvs_match| concat_rule([ipvs_match(), ruleset::accept_packet()])));
@@ -289,12 +293,12 @@ fn snat_rules(
     }
     if !ports.elements.is_empty() {
         maps.push(ports);
-        let by_port = vec![
+        let port_match = vec![
             ruleset::load_protocol(0),
             ruleset::load_destination_port(1),
             E::InSet { set: MASQUERADED_PORTS_SET.to_owned() },
         ];
-        rules.extend(snat_matching(by_port));
+        rules.extend(snat_matching(port_match));
     }
     rules
 }
@@ -318,17 +322,18 @@ fn service_chain_name(service: &VirtualService) -> String {
     format!("service-{:x}", service.mark)
 }
 
-/// The maps from virtual addresses and from published ports to some of the services.
+/// Builds the two nftables maps that look up a service: one keyed by virtual IP and one by published port. `value` computes each service's
+/// map value.
 fn build_service_lookup_maps(
     config: &BalancerConfig,
     names: ServiceMapNames,
     mapping: AddressMapping,
-    data: Data,
+    map_value_type: Data,
     value: impl Fn(&VirtualService) -> Value,
     should_include: impl Fn(&VirtualService) -> bool,
 ) -> Vec<Map> {
-    let mut addresses = Map::new(names.addresses, &[mapping.nft_key_type()], data);
-    let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], data);
+    let mut addresses = Map::new(names.addresses, &[mapping.nft_key_type()], map_value_type);
+    let mut ports = Map::new(names.ports, &[Key::Protocol, Key::Port], map_value_type);
     for service in config.services.iter().filter(|service| should_include(service)) {
         addresses.elements.extend(service.vip.map(|vip| (ruleset::octets(mapping.map_address(vip)), value(service))));
         for (protocol, port) in &service.ports {
@@ -352,9 +357,13 @@ fn service_lookup_rules(
 ) -> Vec<Rule> {
     let mut rules =
         vec![concat_rule([match_transports(), vec![ruleset::load_destination(family)], lookup_rule(names.addresses)])];
-    if let Some(entry) = &config.entry {
+    if let Some(ingress_interface) = &config.entry {
         let port = vec![ruleset::load_protocol(0), ruleset::load_destination_port(1)];
-        rules.push(concat_rule([ruleset::match_incoming_link(entry, true), port, lookup_rule(names.ports)]));
+        rules.push(concat_rule([
+            ruleset::match_incoming_link(ingress_interface, true),
+            port,
+            lookup_rule(names.ports),
+        ]));
     }
     rules
 }

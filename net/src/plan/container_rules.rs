@@ -1,9 +1,10 @@
 //! Incremental updates of the shared firewall rules for one container, so that connecting or disconnecting it costs the
 //! same however many others exist.
 //!
-//! For most containers these are a few elements of the anti-spoofing sets. Property (tested): the operations give the
-//! same result as the whole plan. One exception: if another container requested the MAC address derived from this one's
-//! IP address, that MAC address is unprotected after this one leaves, until the agent's next reconciliation.
+//! For most containers, the update only adds or removes a few elements of the anti-spoofing nftables sets. A property test checks that the
+//! result equals a full recomputation of the rules. There is one exception: another container may have requested the MAC address derived
+//! from this container's IP address. After this container disconnects, that MAC address can be spoofed until the agent's next
+//! reconciliation.
 
 use std::sync::Arc;
 
@@ -13,15 +14,17 @@ use crate::model::op::Op;
 use crate::model::{NetnsId, Plan};
 use crate::state::{SandboxRecord, State};
 
-/// The anti-spoofing rules without a container, and with it.
+/// Two versions of the anti-spoofing firewall rules: with one particular container disconnected, and with it connected. Their difference is
+/// the incremental update for that container.
 pub(crate) struct ContainerRules {
     without: Plan,
     with: Plan,
 }
 
 impl ContainerRules {
-    /// Computes one container's anti-spoofing rules. Returns `None` if more than these rules depends on the container. Ignores the
-    /// containers in `state`, and reads `other_sandboxes` only until one is found on each of the container's bridges.
+    /// Computes the anti-spoofing rules for the container `record`. Returns `None` if connecting it would also change other shared rules.
+    /// Other containers are taken from `other_sandboxes` instead of `state`, and are read only until one is found on each of this
+    /// container's bridges.
     pub(crate) fn for_container(
         state: &State,
         record: &Arc<SandboxRecord>,

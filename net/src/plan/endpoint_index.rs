@@ -22,11 +22,12 @@ impl<'a> EndpointIndex<'a> {
 
     /// Indexes only the services on a network that have a task on this node.
     pub(crate) fn for_services_with_local_tasks(intent: &'a NodeIntent, network: &NetworkId) -> Self {
-        let local =
+        let local_endpoints =
             intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
-        let local: BTreeSet<&ServiceId> = local.filter_map(|endpoint| endpoint.service.as_ref()).collect();
-        let tasks = local.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
-        let services = local.iter().filter_map(|service| intent.service(network, service));
+        let local_endpoints: BTreeSet<&ServiceId> =
+            local_endpoints.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let tasks = local_endpoints.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
+        let services = local_endpoints.iter().filter_map(|service| intent.service(network, service));
         Self::from_members(tasks.map(Arc::as_ref), services.map(Arc::as_ref))
     }
 
@@ -34,17 +35,17 @@ impl<'a> EndpointIndex<'a> {
         endpoints: impl Iterator<Item = &'a OverlayEndpoint>,
         services: impl Iterator<Item = &'a ServiceIntent>,
     ) -> Self {
-        let mut index = Self::default();
+        let mut endpoint_index = Self::default();
         for endpoint in endpoints {
-            index.endpoints.entry(&endpoint.network).or_default().push(endpoint);
+            endpoint_index.endpoints.entry(&endpoint.network).or_default().push(endpoint);
             if let Some(service) = &endpoint.service {
-                index.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
+                endpoint_index.tasks.entry(&endpoint.network).or_default().entry(service).or_default().push(endpoint);
             }
         }
         for service in services {
-            index.services.entry(&service.network).or_default().push(service);
+            endpoint_index.services.entry(&service.network).or_default().push(service);
         }
-        index
+        endpoint_index
     }
 
     /// All endpoints on a network.

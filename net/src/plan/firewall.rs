@@ -31,7 +31,8 @@ pub(crate) const GUARD: &str = "guard";
 const PORTS: &str = "ports";
 /// The map of ports published on a specific address.
 const ADDRESS_PORTS: &str = "address-ports";
-/// The sets that repeat the keys of the two port maps, because older kernels cannot use a map as a set.
+/// The names of the nftables sets that hold the same keys as the two DNAT maps for published ports. They are needed because older kernels
+/// cannot test for membership in a map.
 const PUBLISHED: &str = "published";
 const ADDRESS_PUBLISHED: &str = "address-published";
 /// The set of published ports that are reachable directly at container addresses.
@@ -70,7 +71,8 @@ fn encryption_chains(state: &State, intent: &NodeIntent) -> Vec<Chain> {
         Chain::base_chain("unsealed", "filter", Hook::Input, 0, rules_per_network(&drop_unencrypted_input)),
     ];
     if state.kernel.foresees_sealing {
-        // Another program may have flushed the policies, or its rules, which run before these, may change the mark.
+        // Drop an encrypted overlay's packets if they are about to leave unencrypted. Another process may have flushed the IPsec policies,
+        // or its firewall rules may run first and change the packet mark that selects those policies.
         let drop_unencrypted_output = || concat_rule([ruleset::leaves_unencrypted(), ruleset::drop_packet()]);
         chains.push(Chain::base_chain(
             "keep-in",
@@ -97,9 +99,9 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
         maps[0].elements.push((ruleset::link_key(&bridge_name(network)), Value::None));
     }
     let mesh_address = mesh_entry_address(state, family);
-    let has_near =
+    let has_local_ingress =
         mesh_address.is_some() && state.sandbox_records().any(|record| mesh::ingress_endpoint(state, record).is_some());
-    let node = state.node.as_ref().filter(|_| has_near);
+    let node = state.node.as_ref().filter(|_| has_local_ingress);
     let endpoint_index = node
         .and_then(|node| Some(EndpointIndex::for_services_with_local_tasks(&node.intent, &node.ingress_network()?.id)));
     let local_services = endpoint_index
@@ -107,7 +109,8 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
         .unwrap_or_default();
     let [mut wildcard_ports, mut address_ports] = published_port_maps(state, family);
     let mut chains = Vec::new();
-    // These chains are added even while there is no local task, so that the first local task changes only its own entries.
+    // Add the chains that DNAT routing mesh traffic to local tasks even if this node has no such task yet. Starting the first one then only
+    // adds that task's entries.
     if let Some(mesh_address) = mesh_address {
         let (local_maps, local_chains) =
             local_ingress::build_local_dnat_chains(&local_services, family, mesh_address, &wildcard_ports);
@@ -230,10 +233,11 @@ fn host_protection_rules(networks: &[&NetworkDefinition]) -> Vec<Rule> {
     });
     // Frames to the addresses that bridges never forward (IEEE 802.1D, table 7-10) are delivered locally at the bridge port, bypassing all
     // bridge rules.
-    let by_port = concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, true), ruleset::drop_packet()]);
+    let drop_from_veth =
+        concat_rule([ruleset::match_incoming_link_prefix(names::VETH_PREFIX, true), ruleset::drop_packet()]);
     let loopback_rules =
         [ruleset::match_destination_subnet(loopback), ruleset::match_source_subnet(loopback)].map(drop_from_outside);
-    loopback_rules.into_iter().chain([by_port]).chain(isolated).collect()
+    loopback_rules.into_iter().chain([drop_from_veth]).chain(isolated).collect()
 }
 
 fn loopback_subnet(family: Family) -> IpNet {
@@ -259,11 +263,11 @@ fn published_port_maps(state: &State, family: Family) -> [Map; 2] {
         let Some(address) = address else { continue };
         for port in record.sandbox.ports.iter().filter(|port| Family::from_address(port.host_ip) == family) {
             let key = ruleset::port_key(port.protocol, port.host_port);
-            let value = ruleset::address_and_port(address, port.container_port);
+            let dnat_target = ruleset::address_and_port(address, port.container_port);
             if port.host_ip.is_unspecified() {
-                wildcard_ports.elements.push((key, value));
+                wildcard_ports.elements.push((key, dnat_target));
             } else {
-                address_ports.elements.push(([ruleset::octets(port.host_ip), key].concat(), value));
+                address_ports.elements.push(([ruleset::octets(port.host_ip), key].concat(), dnat_target));
             }
         }
     }
@@ -288,15 +292,16 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
             .collect();
         let is_published = |port: &&PortMapping| port.host_ip.is_none_or(|host| Family::from_address(host) == family);
         let ports = record.intent.ports.iter().filter(is_published);
-        let keys = ports.flat_map(|port| {
+        let set_elements = ports.flat_map(|port| {
             let key = ruleset::port_key(port.protocol, port.container_port);
             addresses.iter().map(move |address| [ruleset::octets(*address), key.clone()].concat())
         });
-        keys.collect::<Vec<_>>()
+        set_elements.collect::<Vec<_>>()
     };
-    let keys = state.sandbox_records().filter(|record| !record.closed).flat_map(sandbox_elements);
-    (!direct_networks.is_empty())
-        .then(|| antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], keys))
+    let set_elements = state.sandbox_records().filter(|record| !record.closed).flat_map(sandbox_elements);
+    (!direct_networks.is_empty()).then(|| {
+        antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], set_elements)
+    })
 }
 
 /// Adds the routing mesh ports that no container has published, forwarding them to `mesh_address`.
@@ -305,13 +310,13 @@ fn add_mesh_ports(state: &State, mesh_address: IpAddr, wildcard_ports: &mut Map,
         wildcard_ports.elements.iter().chain(&address_ports.elements).map(|(key, _)| key.clone()).collect();
     let services = state.node.iter().flat_map(|node| node.intent.services.iter());
     for port in services.flat_map(|service| &service.ports) {
-        let number = ruleset::port_key(port.protocol, port.published);
+        let protocol_and_port = ruleset::port_key(port.protocol, port.published);
         let (map, key) = match port.host_ip {
             Some(address) if address.is_ipv6() != mesh_address.is_ipv6() => continue,
             Some(address) if !address.is_unspecified() => {
-                (&mut *address_ports, [ruleset::octets(address), number].concat())
+                (&mut *address_ports, [ruleset::octets(address), protocol_and_port].concat())
             }
-            _ => (&mut *wildcard_ports, number),
+            _ => (&mut *wildcard_ports, protocol_and_port),
         };
         if used_keys.insert(key.clone()) {
             map.elements.push((key, ruleset::address_and_port(mesh_address, port.published)));

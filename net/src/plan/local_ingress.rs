@@ -1,9 +1,9 @@
 //! Fast path of the routing mesh: if a service has a task on the node that a client connects to, the host DNATs to it
 //! directly over the gateway bridge.
 //!
-//! This is the path of a container's own published port, and a third faster than going through the load balancer, which
-//! gets the remaining share and spreads it over the other nodes' tasks. It applies to all ports of a service or to
-//! none, because the balancer has one backend list for all of them.
+//! Direct DNAT works like a standalone container's published port, and is a third faster than going through the load balancer. The share of
+//! connections meant for other nodes' tasks still goes through the load balancer. A service uses direct DNAT for all its ports or for none,
+//! because the load balancer has a single backend list per service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,14 +19,15 @@ use crate::model::ruleset::{Value, Verdict};
 use crate::ports;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// The nftables map from published ports that have local tasks to their chains. Shims of earlier releases name it `near`, and write a table
-/// in which these ports are in no other map. The name differs so that a per-element update fails on such a table.
+/// The name of the nftables map from each published port with tasks on this node to its DNAT chain. Shims of older skep versions call this
+/// map `near`, and list those ports in no other map. The name deliberately differs, so that an incremental update fails on a table with
+/// that old layout.
 pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
 /// A service with tasks on this node.
 pub(super) struct LocalService<'a> {
     pub(super) service: &'a ServiceIntent,
-    /// The serving tasks, by ingress network address.
+    /// The service's tasks on this node that accept traffic, keyed by their IP address on the ingress network.
     pub(super) tasks: BTreeMap<Ipv4Addr, &'a SandboxRecord>,
     /// The number of serving tasks on other nodes.
     pub(super) remote_tasks: usize,
@@ -34,18 +35,19 @@ pub(super) struct LocalService<'a> {
 
 /// The services whose clients can bypass this node's balancer, for this address family.
 pub(super) fn services_with_local_tasks<'a>(
-    state: &'a State,
+    network_state: &'a State,
     endpoint_index: &EndpointIndex<'a>,
     family: Family,
 ) -> Vec<LocalService<'a>> {
-    let Some((node, ingress_overlay)) = state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?)))
+    let Some((node, ingress_overlay)) =
+        network_state.node.as_ref().and_then(|node| Some((node, node.ingress_network()?)))
     else {
         return Vec::new();
     };
     let with_ingress_address =
-        |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(state, record)?.address.addr(), record));
+        |record: &'a SandboxRecord| Some((mesh::ingress_endpoint(network_state, record)?.address.addr(), record));
     let local_records: BTreeMap<Ipv4Addr, &SandboxRecord> =
-        state.sandbox_records().filter_map(with_ingress_address).collect();
+        network_state.sandbox_records().filter_map(with_ingress_address).collect();
     if local_records.is_empty() || !ingress_overlay.keeps_source {
         return Vec::new();
     }
@@ -62,9 +64,13 @@ pub(super) fn tasks_served_by_host(
     endpoint_index: &EndpointIndex<'_>,
     family: Family,
 ) -> BTreeSet<Ipv4Addr> {
-    let local = services_with_local_tasks(state, endpoint_index, family).into_iter();
-    // With no remote tasks, the balancer only gets clients sent to it by rules from before a change.
-    local.filter(|local| local.remote_tasks > 0).flat_map(|local| local.tasks.into_keys()).collect()
+    let local_service = services_with_local_tasks(state, endpoint_index, family).into_iter();
+    // If a service has no tasks on other nodes, leave its local tasks in the load balancer. The load balancer then only receives
+    // connections that the host sent to it before the last rule change, and those still need a backend.
+    local_service
+        .filter(|local_service| local_service.remote_tasks > 0)
+        .flat_map(|local_service| local_service.tasks.into_keys())
+        .collect()
 }
 
 /// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
@@ -90,8 +96,8 @@ fn collect_local_service_tasks<'a>(
             continue;
         }
         let record = *local_records.get(&task.address)?;
-        // A task that was created with different published ports is reachable only at those ports, and only the rules in its own namespace
-        // know them.
+        // Do not bypass the load balancer if a local task was created with different published ports than the service has now. That task is
+        // reachable only at its old ports, and only the rules inside its network namespace can translate them.
         let has_dnat_target = |port| dnat_target(record, port, family).is_some();
         if !service.ports.iter().all(has_dnat_target) {
             return None;
@@ -133,24 +139,27 @@ fn task_overlay_subnets(local_service: &LocalService<'_>, family: Family) -> BTr
 /// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh_address` is the balancer. Ports
 /// in `container_ports` are skipped.
 pub(super) fn build_local_dnat_chains(
-    local: &[LocalService<'_>],
+    local_services: &[LocalService<'_>],
     family: Family,
     mesh_address: IpAddr,
     container_ports: &Map,
 ) -> (Vec<Map>, Vec<Chain>) {
-    let data = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
+    let map_value_type = if family == Family::Ipv4 { Data::AddressAndPort } else { Data::Ipv6AddressAndPort };
     let (mut maps, mut chains) =
         (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
     let used_keys: BTreeSet<&Vec<u8>> = container_ports.elements.iter().map(|(key, _)| key).collect();
-    for (local, port) in local.iter().flat_map(|local| local.service.ports.iter().map(move |port| (local, port))) {
+    for (local_services, port) in local_services
+        .iter()
+        .flat_map(|local_services| local_services.service.ports.iter().map(move |port| (local_services, port)))
+    {
         let key = ruleset::port_key(port.protocol, port.published);
         if used_keys.contains(&key) {
             continue;
         }
         let name = format!("{}-{}", port.protocol, port.published);
-        let task_targets = local.tasks.values().filter_map(|record| dnat_target(record, port, family));
-        let balancer_targets = std::iter::repeat_n((mesh_address, port.published), local.remote_tasks);
-        let mut target_map = Map::new(format!("__{name}"), &[Key::Number], data);
+        let task_targets = local_services.tasks.values().filter_map(|record| dnat_target(record, port, family));
+        let balancer_targets = std::iter::repeat_n((mesh_address, port.published), local_services.remote_tasks);
+        let mut target_map = Map::new(format!("__{name}"), &[Key::Number], map_value_type);
         for (number, (address, port)) in (0_u32..).zip(task_targets.chain(balancer_targets)) {
             target_map.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
         }
@@ -165,7 +174,7 @@ pub(super) fn build_local_dnat_chains(
         };
         chains.push(Chain::regular_chain(
             name,
-            task_overlay_subnets(local, family).into_iter().map(via_mesh).chain([choose_backend]).collect(),
+            task_overlay_subnets(local_services, family).into_iter().map(via_mesh).chain([choose_backend]).collect(),
         ));
     }
     (maps, chains)

@@ -6,10 +6,11 @@
 //! client ← node ← balancer ← [ingress leg] rule for the mark         ← answer
 //! ```
 //!
-//! A task's own routes do not show through which node a client entered. The load balancer's address, which the load balancer's frames
-//! carry, therefore becomes the connection mark, and each mark has a return route. Two nodes may forward the same client address and port.
-//! That gives two connections in separate conntrack zones, and the second connection gets another port. Connections that the host itself
-//! forwards to the task are therefore tracked too, although they are not translated.
+//! A reply must return through the node at which the client entered the routing mesh, but a task's routing table cannot identify that node.
+//! The forwarding load balancer's address, which its frames carry, is therefore saved as the connection mark, and each mark selects a
+//! return route. If two nodes forward the same client address and port, the connections are tracked in separate conntrack zones and the
+//! second gets another port. To detect such clashes, connections that the local host forwards directly are tracked too, although they are
+//! not translated.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -47,11 +48,12 @@ pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> 
 /// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
 pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, netns_state: &mut NetnsState) {
     let (Some(endpoint), Some(node)) = (ingress_endpoint(state, record), &state.node) else { return };
-    let subnet = node
+    let ingress_subnet = node
         .ingress_network()
         .and_then(|ingress| state.usable_ipv6_subnet(ingress))
         .filter(|_| endpoint.ipv6.is_some());
-    let ipv6_entry = |entry: &Ipv4Addr| subnet.map(|subnet| IpAddr::from(ipv6::embed_ipv4(subnet, *entry)));
+    let ipv6_entry =
+        |entry: &Ipv4Addr| ingress_subnet.map(|ingress_subnet| IpAddr::from(ipv6::embed_ipv4(ingress_subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(ipv6_entry(entry)));
     netns_state.return_routes = entries.map(|entry| ReturnRoute { link: endpoint.interface.clone(), entry }).collect();
     netns_state.sysctls.extend(MESH_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -109,7 +111,8 @@ pub(super) fn add_task_ingress_rules(
             port_match,
         ])
     };
-    // For clients that are SNATed to a balancer's address, the routes select the ingress endpoint's address.
+    // DNAT UDP packets from clients that a load balancer has masqueraded to the task's address on the ingress network. Routing selects that
+    // address as the source of the task's replies to them.
     let masqueraded_rules = udp_ports().map(|port| {
         concat_rule([
             ruleset::match_source_subnet(subnet.trunc()),
@@ -129,8 +132,9 @@ pub(super) fn add_task_ingress_rules(
         match_incoming(),
         vec![ruleset::load_ipv4_from_source_mac(0), E::SetMark { register: 0 }, E::SetConnectionMark { register: 0 }],
     ]);
-    // The socket's mark is not enough: a socket in TIME_WAIT replies to the next client with the same port, which may
-    // have come through another node and is stuck until it gets that reply.
+    // Set the mark of outgoing packets from conntrack, because the socket's mark can be stale. A socket in `TIME_WAIT` also replies to a
+    // new connection from the same client port. That connection may have entered through another node, and it stalls until the reply
+    // reaches it.
     let restore_mark_rule = vec![
         ruleset::restore_mark_from_conntrack(),
         concat_rule([match_outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { register: 0 }]]),

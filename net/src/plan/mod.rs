@@ -1,7 +1,7 @@
 //! Computes the desired kernel network state (the plan) from the stored records. Pure: no kernel or file access.
 //!
-//! Called by `net` with the whole state. Each function adds the desired state of one object (a sandbox, the node) to a plan, and adds to a
-//! scope the locations at which to observe its current state.
+//! Each function takes the complete stored state and adds the desired configuration of one object, such as a container or the node, to a
+//! `Plan`. It also records in a `Scope` which namespaces and links must be read from the kernel for comparison.
 
 pub(crate) mod antispoof;
 pub(crate) mod balance;

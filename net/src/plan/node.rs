@@ -25,10 +25,10 @@ pub(crate) fn plan_node(
     state: &State,
     present_sandboxes: &BTreeSet<SandboxId>,
     plan: &mut Plan,
-    scope: &mut Scope,
+    observe_scope: &mut Scope,
 ) -> Result<()> {
     plan.namespace_mut(&NetnsId::Host).ipsec = Some(desired_ipsec_state(state.node.as_deref()));
-    add_overlays_to_plan(state, |_| true, plan, scope);
+    add_overlays_to_plan(state, |_| true, plan, observe_scope);
     for record in state.sandbox_records().filter(|record| present_sandboxes.contains(&record.intent.id)) {
         if record
             .sandbox
@@ -36,7 +36,7 @@ pub(crate) fn plan_node(
             .iter()
             .all(|endpoint| !endpoint.overlay || state.overlay_network(&endpoint.network).is_ok())
         {
-            plan_sandbox(state, record, plan, scope)?;
+            plan_sandbox(state, record, plan, observe_scope)?;
             // Other sysctls are set only once, at connect: the container may have changed them since.
             let netns_state = plan.namespace_mut(&NetnsId::Named(names::sandbox_netns_name(&record.intent.id)));
             netns_state
@@ -47,10 +47,11 @@ pub(crate) fn plan_node(
     Ok(())
 }
 
-/// The namespaces of some overlays and of their balancers, without the containers on them.
-pub(crate) fn plan_overlays(state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
+/// Computes the desired state of the overlay and load balancer network namespaces for `networks`. Containers and the host's namespace are
+/// not included.
+pub(crate) fn plan_overlays(network_state: &State, networks: &BTreeSet<NetworkId>) -> Plan {
     let mut plan = Plan::default();
-    add_overlays_to_plan(state, |id| networks.contains(id), &mut plan, &mut Scope::new());
+    add_overlays_to_plan(network_state, |id| networks.contains(id), &mut plan, &mut Scope::new());
     plan.namespaces.remove(&NetnsId::Host);
     plan
 }
@@ -59,14 +60,14 @@ fn add_overlays_to_plan(
     state: &State,
     should_include: impl Fn(&NetworkId) -> bool,
     plan: &mut Plan,
-    scope: &mut Scope,
+    observe_scope: &mut Scope,
 ) {
     let Some(node) = &state.node else { return };
     let endpoint_index = EndpointIndex::new(&node.intent);
     for network in node.intent.networks.iter().filter(|network| should_include(&network.id)) {
-        plan_overlay(state, node, &endpoint_index, network, plan, scope);
+        plan_overlay(state, node, &endpoint_index, network, plan, observe_scope);
         if network.lb_address.is_some() {
-            plan_balancer(state, &endpoint_index, network, plan, scope);
+            plan_balancer(state, &endpoint_index, network, plan, observe_scope);
         }
     }
 }
@@ -95,10 +96,10 @@ fn plan_overlay(
     endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     plan: &mut Plan,
-    scope: &mut Scope,
+    observe_scope: &mut Scope,
 ) {
     let netns = state.overlay_namespace(&network.id);
-    scope.insert(netns.clone(), NetnsScope::Whole);
+    observe_scope.insert(netns.clone(), NetnsScope::Whole);
     plan_namespace_defaults(plan, &netns);
     let mtu = node.overlay_mtu(network);
     let netns_state = plan.namespace_mut(&netns);
@@ -149,18 +150,18 @@ pub(crate) fn balancer_namespace(network: &OverlayIntent) -> NetnsId {
     NetnsId::Named(name)
 }
 
-/// Plans the holder of an overlay's virtual addresses: a dedicated `lb_…` namespace, or the ingress network's own
-/// bridge.
+/// Adds an overlay network's load balancer, which owns the services' virtual IPs, to `plan`. It has a dedicated `lb_…` network namespace,
+/// except on the ingress network, where it uses that network's bridge.
 fn plan_balancer(
     state: &State,
     endpoint_index: &EndpointIndex<'_>,
     network: &OverlayIntent,
     plan: &mut Plan,
-    scope: &mut Scope,
+    observe_scope: &mut Scope,
 ) {
     let (Some(balancer_address), Some(node)) = (network.lb_address, &state.node) else { return };
     let netns = balancer_namespace(network);
-    scope.insert(netns.clone(), NetnsScope::Whole);
+    observe_scope.insert(netns.clone(), NetnsScope::Whole);
     plan_namespace_defaults(plan, &netns);
     let link = if network.ingress { names::OVERLAY_BRIDGE } else { "eth0" };
     if !network.ingress {
@@ -176,9 +177,9 @@ fn plan_balancer(
             node.overlay_mtu(network),
             PortMode::default(),
         );
-        let length =
+        let prefix_length =
             network.subnet_containing(balancer_address).map_or(network.subnet, |(subnet, _)| subnet).prefix_len();
-        let address = Ipv4Net::new(balancer_address, length).map(|address| (link.to_owned(), address.into()));
+        let address = Ipv4Net::new(balancer_address, prefix_length).map(|address| (link.to_owned(), address.into()));
         let netns_state = plan.namespace_mut(&netns);
         netns_state.addresses.extend(address);
         netns_state.routes.extend(routes_to_other_subnets(network, balancer_address, link));
@@ -189,7 +190,8 @@ fn plan_balancer(
     for service in &ipv4_config.services {
         netns_state.addresses.extend(service.vip.map(|vip| (link.to_owned(), Ipv4Net::from(vip).into())));
     }
-    // Packets enter and leave on the same link, and this namespace responds only for its own addresses.
+    // Disable ICMP redirects, because the load balancer forwards packets out of the interface on which they arrived. `arp_ignore` limits
+    // ARP replies to the addresses of the receiving interface.
     netns_state.sysctls.insert(format!("net/ipv4/conf/{link}/send_redirects"), "0".to_owned());
     for (name, value) in [
         ("net/ipv4/ip_forward", "1"),
@@ -199,8 +201,8 @@ fn plan_balancer(
         // Other nodes test their tunnel checksums through the ICMP errors that this namespace sends, and treat a missing reply as a fault.
         // ICMP is therefore not rate limited.
         ("net/ipv4/icmp_ratelimit", "0"),
-        // A task often rejects a new client on a port that it has in TIME_WAIT, which lasts a minute plus timer slack. Wait no longer than
-        // that, since each closed connection holds a port meanwhile.
+        // Keep closed connections in conntrack for 66 seconds: a task's 60 seconds of `TIME_WAIT` plus timer slack. If the source port were
+        // reused earlier, the task would often reject the new connection. A longer timeout would tie up source ports for no benefit.
         ("net/netfilter/nf_conntrack_tcp_timeout_time_wait", "66"),
         // Without this setting, conntrack would not translate a TCP segment outside the window, and this namespace would reply to it with a
         // reset.
@@ -213,8 +215,8 @@ fn plan_balancer(
         state.usable_ipv6_subnet(network).filter(|_| !network.ingress || state.mesh_ipv6_address().is_some())
     {
         for address in ipv4_config.services.iter().filter_map(|service| service.vip).chain([balancer_address]) {
-            let length = if address == balancer_address { subnet.prefix_len() } else { 128 };
-            let address = Ipv6Net::new(ipv6::embed_ipv4(subnet, address), length).unwrap_or_default();
+            let prefix_length = if address == balancer_address { subnet.prefix_len() } else { 128 };
+            let address = Ipv6Net::new(ipv6::embed_ipv4(subnet, address), prefix_length).unwrap_or_default();
             netns_state.addresses.insert((link.to_owned(), address.into()));
         }
         netns_state.sysctls.insert("net/ipv6/conf/all/forwarding".to_owned(), "1".to_owned());
@@ -224,7 +226,7 @@ fn plan_balancer(
         add_ipv6_balancing(&config_for_family(Family::Ipv6), subnet, netns_state);
     }
     if network.ingress {
-        plan_mesh_gateway_endpoint(state, node, &netns, plan, scope);
+        plan_mesh_gateway_endpoint(state, node, &netns, plan, observe_scope);
     }
 }
 
@@ -317,8 +319,9 @@ fn balancer_config(
     }
 }
 
-/// The client subnets that are masqueraded on every port; `None` means all. Replies to clients on the ingress network
-/// stay on that network, and clients on the gateway bridge have the same addresses on every node.
+/// Returns the client subnets that the load balancer always masquerades, or `None` if it masquerades all clients. The ingress subnet is
+/// included because tasks would reply directly to clients on it. The gateway bridge's subnet is included because its addresses are the same
+/// on every node.
 pub(crate) fn masqueraded_sources(state: &State, network: &OverlayIntent) -> Option<Vec<IpNet>> {
     network.keeps_source.then(|| {
         let bridge = state.gateway_bridge();

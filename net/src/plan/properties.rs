@@ -1,4 +1,4 @@
-//! Property tests: invariants of the plan of every valid intent.
+//! Property tests that generate random valid network configurations for a node, and check invariants of the kernel state planned for them.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -32,7 +32,7 @@ use crate::state::{self, FamilySettings, Kernel, NodeRecord, SandboxRecord, Stat
 const OVERLAYS: [&str; 3] = ["ingress", "app", "back"];
 const SERVICES: [&str; 3] = ["web", "db", "cache"];
 
-/// Bytes that drive successive choices; yields zeros once exhausted.
+/// A source of random decisions for generating test cases. Each decision consumes one input byte, or uses zero once the input is exhausted.
 struct Choices<'a>(std::slice::Iter<'a, u8>);
 
 impl Choices<'_> {
@@ -40,60 +40,60 @@ impl Choices<'_> {
         self.0.next().copied().unwrap_or(0)
     }
 
-    /// True except about once in `times`.
-    fn mostly(&mut self, times: u8) -> bool {
-        !self.next().is_multiple_of(times)
+    /// Returns a random boolean that is false with a probability of about `1 / false_one_in`.
+    fn mostly(&mut self, false_one_in: u8) -> bool {
+        !self.next().is_multiple_of(false_one_in)
     }
 
-    fn some<T>(&mut self, value: T) -> Option<T> {
-        self.mostly(3).then_some(value)
+    fn some<T>(&mut self, candidate: T) -> Option<T> {
+        self.mostly(3).then_some(candidate)
     }
 }
 
-fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
+fn intent_of(rng: &mut Choices<'_>) -> NodeIntent {
     let mut intent = NodeIntent::new("node", HERE);
-    intent.data_path_port = 4789 + u16::from(choices.next() % 2);
-    intent.untranslated = choices.mostly(3);
+    intent.data_path_port = 4789 + u16::from(rng.next() % 2);
+    intent.untranslated = rng.mostly(3);
     for (third_octet, name) in (0..).zip(OVERLAYS) {
-        if !choices.mostly(4) {
+        if !rng.mostly(4) {
             continue;
         }
         let mut network = overlay(name, third_octet, name == "ingress");
-        network.internal = name != "ingress" && !choices.mostly(3);
-        network.mtu = choices.some(1400);
-        network.lb_address = choices.some(Ipv4Addr::new(10, 0, third_octet, 2));
-        if !network.ingress && choices.mostly(2) {
+        network.internal = name != "ingress" && !rng.mostly(3);
+        network.mtu = rng.some(1400);
+        network.lb_address = rng.some(Ipv4Addr::new(10, 0, third_octet, 2));
+        if !network.ingress && rng.mostly(2) {
             network.more_subnets = vec![format!("10.1.{third_octet}.1/24").parse().unwrap()];
         }
         for last_octet in 4..10 {
-            let node_address = [HERE, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(choices.next() % 3)];
-            let service = SERVICES.get(usize::from(choices.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
-            if choices.mostly(3) {
+            let node_address = [HERE, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(rng.next() % 3)];
+            let service = SERVICES.get(usize::from(rng.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
+            if rng.mostly(3) {
                 intent.endpoints.insert(OverlayEndpoint {
                     network: network.id.clone(),
                     address: Ipv4Addr::new(10, 0, third_octet, last_octet),
                     node_address,
                     service,
-                    serving: choices.mostly(3),
-                    draining: choices.mostly(2),
+                    serving: rng.mostly(3),
+                    draining: rng.mostly(2),
                     names: vec![format!("task.{last_octet}"), ["shared", "db"][usize::from(last_octet % 2)].to_owned()],
                 });
             }
         }
         for (index, name) in (0..).zip(SERVICES) {
-            if choices.mostly(3) {
-                let protocol = if choices.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
-                let (published_port, masquerade) = (8080 + index, !choices.mostly(8));
+            if rng.mostly(3) {
+                let protocol = if rng.mostly(2) { PortProtocol::Tcp } else { PortProtocol::Udp };
+                let (published_port, masquerade) = (8080 + index, !rng.mostly(8));
                 let port = PublishedPort { host_ip: None, published: published_port, target: 80, protocol, masquerade };
                 intent.services.insert(ServiceIntent {
                     id: ServiceId::new(name).unwrap(),
                     name: name.to_owned(),
-                    aliases: choices.some("shared".to_owned()).into_iter().collect(),
+                    aliases: rng.some("shared".to_owned()).into_iter().collect(),
                     network: network.id.clone(),
-                    vip: choices.some(Ipv4Addr::new(10, 0, third_octet, 20 + index as u8)),
+                    vip: rng.some(Ipv4Addr::new(10, 0, third_octet, 20 + index as u8)),
                     balance: Balance::default(),
-                    idle_seconds: (!choices.mostly(4)).then_some(600),
-                    ports: if network.ingress && choices.mostly(2) { vec![port] } else { Vec::new() },
+                    idle_seconds: (!rng.mostly(4)).then_some(600),
+                    ports: if network.ingress && rng.mostly(2) { vec![port] } else { Vec::new() },
                 });
             }
         }
@@ -102,48 +102,60 @@ fn intent_of(choices: &mut Choices<'_>) -> NodeIntent {
     intent
 }
 
-fn treatment(choices: &mut Choices<'_>) -> FamilySettings {
-    FamilySettings { filters_bridged: choices.mostly(2), forwards_for_us: choices.mostly(2) }
+fn treatment(rng: &mut Choices<'_>) -> FamilySettings {
+    FamilySettings { filters_bridged: rng.mostly(2), forwards_for_us: rng.mostly(2) }
 }
 
 /// Generates a valid node state; `previous_state` is the preceding state.
 fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
-    let mut choices = Choices(seed_bytes.iter());
+    let mut rng = Choices(seed_bytes.iter());
     let mut networks = [local("one", "172.17.0.0/16"), local(names::GATEWAY_BRIDGE, "172.18.0.0/16")];
     networks[0].ipv6 = Some(Ipv6Pool::default().with_defaults("0123456789", &[]).unwrap());
-    let mut state = State {
+    let mut network_state = State {
         networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
         kernel: Kernel {
-            ipv4: treatment(&mut choices),
-            ipv6: treatment(&mut choices),
-            has_ipv6: choices.mostly(3),
-            times_services: choices.mostly(3),
+            ipv4: treatment(&mut rng),
+            ipv6: treatment(&mut rng),
+            has_ipv6: rng.mostly(3),
+            times_services: rng.mostly(3),
             ..Kernel::default()
         },
         ..State::default()
     };
-    let intent = intent_of(&mut choices);
-    intent.validate().unwrap();
-    let has_ingress = intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
-    state.node = Some(Arc::new(NodeRecord {
+    let node_intent = intent_of(&mut rng);
+    node_intent.validate().unwrap();
+    let has_ingress = node_intent.networks.iter().any(|network| network.ingress && network.lb_address.is_some());
+    network_state.node = Some(Arc::new(NodeRecord {
         version: state::VERSION,
-        marks: state::assign_service_marks(previous_state.and_then(|state| state.node.as_deref()), &intent.services),
-        intent,
+        marks: state::assign_service_marks(
+            previous_state.and_then(|network_state| network_state.node.as_deref()),
+            &node_intent.services,
+        ),
+        intent: node_intent,
         inner_address: None,
-        tunnel_address: if choices.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
+        tunnel_address: if rng.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
         ingress_gateway_address: has_ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),
-        backend: if choices.mostly(2) { Backend::Ipvs } else { Backend::Nftables },
+        backend: if rng.mostly(2) { Backend::Ipvs } else { Backend::Nftables },
         mesh_entries: vec![Ipv4Addr::new(10, 0, 0, 2)],
     }));
-    for number in 0..3_u8 {
-        let mut sandbox = SandboxIntent::new(SandboxId::new(format!("{number:012}")).unwrap(), format!("c{number}"));
+    for container_index in 0..3_u8 {
+        let mut sandbox = SandboxIntent::new(
+            SandboxId::new(format!("{container_index:012}")).unwrap(),
+            format!("c{container_index}"),
+        );
         for (third_octet, name) in (0..).zip(OVERLAYS) {
-            if choices.mostly(2) && state.overlay_network(&network_id(name)).is_ok() {
+            if rng.mostly(2) && network_state.overlay_network(&network_id(name)).is_ok() {
                 let mut endpoint = EndpointIntent::new(NetworkRef::Overlay(network_id(name)));
-                let has_more =
-                    state.overlay_network(&network_id(name)).is_ok_and(|network| !network.more_subnets.is_empty());
-                endpoint.address = Some(Ipv4Addr::new(10, u8::from(has_more && number == 2), third_octet, 4 + number));
+                let has_extra_subnets = network_state
+                    .overlay_network(&network_id(name))
+                    .is_ok_and(|network| !network.more_subnets.is_empty());
+                endpoint.address = Some(Ipv4Addr::new(
+                    10,
+                    u8::from(has_extra_subnets && container_index == 2),
+                    third_octet,
+                    4 + container_index,
+                ));
                 let (target, protocol) = (80, PortProtocol::Tcp);
                 let port = |published_port| PublishedPort {
                     host_ip: None,
@@ -156,16 +168,17 @@ fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
                 sandbox.endpoints.push(endpoint);
             }
         }
-        if choices.mostly(2) {
+        if rng.mostly(2) {
             sandbox.endpoints.push(EndpointIntent::new(NetworkRef::Local(network_id("one"))));
-            let host_port = Some(20_000 + u16::from(number));
+            let host_port = Some(20_000 + u16::from(container_index));
             let port = PortMapping { host_ip: None, host_port, container_port: 80, protocol: PortProtocol::Sctp };
-            sandbox.ports.extend(choices.some(port));
+            sandbox.ports.extend(rng.some(port));
         }
         sandbox.validate().unwrap();
-        let previous_record = previous_state.and_then(|state| state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
+        let previous_record =
+            previous_state.and_then(|network_state| network_state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
         let resolved_record =
-            resolve::resolve_sandbox(&state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous_record)
+            resolve::resolve_sandbox(&network_state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous_record)
                 .unwrap();
         let record = SandboxRecord {
             version: state::VERSION,
@@ -177,26 +190,27 @@ fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
             dns_redirect: crate::state::DnsRedirect::Stateless,
             route_ports: Vec::new(),
         };
-        state.sandboxes.insert(record.intent.id.clone(), record.into());
+        network_state.sandboxes.insert(record.intent.id.clone(), record.into());
     }
-    state
+    network_state
 }
 
-/// The full plan for a state.
+/// Computes the complete desired kernel network configuration for `state`, including all containers and the host firewall.
 fn plan_of(state: &State) -> Plan {
-    let (mut plan, mut scope) = (Plan::default(), Scope::new());
+    let (mut plan, mut observe_scope) = (Plan::default(), Scope::new());
     let sandbox_ids = state.sandboxes.keys().cloned().collect();
-    plan_node(state, &sandbox_ids, &mut plan, &mut scope).unwrap();
-    add_host_firewall_to_scope(&mut scope);
+    plan_node(state, &sandbox_ids, &mut plan, &mut observe_scope).unwrap();
+    add_host_firewall_to_scope(&mut observe_scope);
     plan.namespace_mut(&NetnsId::Host).firewall = host_firewall(state);
     plan.namespace_mut(&NetnsId::Host).firewall_ipv6 = host_firewall_ipv6(state);
     for netns in plan.namespaces.keys() {
-        assert!(scope.contains_key(netns), "{netns} is planned and not looked at");
+        assert!(observe_scope.contains_key(netns), "{netns} is planned and not looked at");
     }
     plan
 }
 
-/// A plan's references to missing links, and its duplicate entries for existing ones.
+/// Checks `plan` for internal consistency. Returns a message for each reference to a network interface that it does not define, and for
+/// each duplicate entry.
 fn contradictions(plan: &Plan) -> Vec<String> {
     let mut problems = Vec::new();
     let mut seen_vnis = BTreeMap::new();
@@ -252,64 +266,72 @@ fn contradictions(plan: &Plan) -> Vec<String> {
     problems
 }
 
-/// Two states of one node that differ in some endpoints, services and containers, which are taken from `other`.
+/// Generates two similar network states of one node, for testing incremental updates. Both are based on `seed_bytes`, with additional
+/// endpoints and services generated from `other`. `retention_choices` decides which endpoints, services and containers each state keeps.
 fn neighbouring(seed_bytes: &[u8], other: &[u8], retention_choices: &[u8]) -> (State, State) {
     let (full_state, mut retention_choices) = (state_of(seed_bytes, None), Choices(retention_choices.iter()));
-    let (record, other) = (full_state.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
-    let mut intent = NodeIntent::clone(&record.intent);
+    let (stored_record, other) = (full_state.node.clone().unwrap(), intent_of(&mut Choices(other.iter())));
+    let mut intent = NodeIntent::clone(&stored_record.intent);
     intent.endpoints.retain(|_| retention_choices.mostly(6));
     intent.endpoints.extend(other.endpoints.iter().filter(|_| !retention_choices.mostly(6)).cloned());
     intent.services.retain(|_| retention_choices.mostly(6));
     let is_new = |service: &&Arc<ServiceIntent>| intent.service(&service.network, &service.id).is_none();
     let new_services: Vec<_> = other.services.iter().filter(is_new).cloned().collect();
     intent.services.extend(new_services);
-    let intent = intent.without_orphaned_members(Some(&record.intent));
+    let intent = intent.without_orphaned_members(Some(&stored_record.intent));
     assert_eq!(intent, intent.without_orphaned_members(None));
-    assert_eq!(intent.validate_changes_since(Some(&record.intent)).is_ok(), intent.validate().is_ok());
-    let marks = state::assign_service_marks(Some(&record), &intent.services);
-    let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&record) }));
+    assert_eq!(intent.validate_changes_since(Some(&stored_record.intent)).is_ok(), intent.validate().is_ok());
+    let marks = state::assign_service_marks(Some(&stored_record), &intent.services);
+    let node = Some(Arc::new(NodeRecord { intent, marks, ..NodeRecord::clone(&stored_record) }));
     let mut states = (full_state.clone(), State { node, ..full_state });
-    // Keep these containers: a network that appears with its first container is not a backend change.
-    let must_keep =
-        |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"));
-    for state in [&mut states.0, &mut states.1] {
-        state.sandboxes.retain(|_, record| must_keep(record) || retention_choices.mostly(4));
+    // Keep the containers of network `one` in both states. Adding or removing a network's only container adds or removes the whole network,
+    // and this test covers only changes to service backends.
+    let must_keep = |stored_record: &SandboxRecord| {
+        stored_record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"))
+    };
+    for generated_state in [&mut states.0, &mut states.1] {
+        generated_state.sandboxes.retain(|_, stored_record| must_keep(stored_record) || retention_choices.mostly(4));
     }
     states
 }
 
-/// Asserts that a partial plan yields the same state and DNS records as the full plan. Returns whether it had any
-/// operations.
+/// Asserts that updating incrementally from `old_state` to `new_state` yields the same kernel state and DNS records as a full
+/// recomputation. Returns whether the incremental update produced kernel operations to check.
 fn follows_its_excerpt(old_state: &State, new_state: &State) -> bool {
     let partial_plan = PartialPlan::from_state_change(old_state, new_state).unwrap();
     for network in &new_state.node.as_ref().unwrap().intent.networks {
-        let names = |state: &State| {
-            let endpoint_index = EndpointIndex::new(&state.node.as_ref().unwrap().intent);
-            dns_records::overlay_records(&endpoint_index, network, state.usable_ipv6_subnet(network))
+        let dns_records_of = |network_state: &State| {
+            let endpoint_index = EndpointIndex::new(&network_state.node.as_ref().unwrap().intent);
+            dns_records::overlay_records(&endpoint_index, network, network_state.usable_ipv6_subnet(network))
         };
         let services = &new_state.node.as_ref().unwrap().intent.services;
         let should_keep = |name: &str| dns_records::is_service_name(services, &network.id, name);
-        let mut file = names(old_state);
-        file.replace_records(&names(&partial_plan.before), &names(&partial_plan.after), should_keep);
-        assert_eq!(file, names(new_state));
+        let mut updated_records = dns_records_of(old_state);
+        updated_records.replace_records(
+            &dns_records_of(&partial_plan.before),
+            &dns_records_of(&partial_plan.after),
+            should_keep,
+        );
+        assert_eq!(updated_records, dns_records_of(new_state));
     }
     let Some(ops) = partial_plan.operations() else { return false };
-    // The containers were connected and disconnected separately.
-    let mut model = Model(plan_of(&State { node: old_state.node.clone(), ..new_state.clone() }));
+    // Start from the old node configuration but the new set of containers. Connecting and disconnecting containers is not part of the
+    // incremental update under test.
+    let mut kernel_model = Model(plan_of(&State { node: old_state.node.clone(), ..new_state.clone() }));
     let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
-    if let Some((current, previous)) =
-        model.0.namespaces.get_mut(&mesh).zip(plan_of(old_state).namespaces.remove(&mesh))
+    if let Some((model_mesh_netns, old_mesh_netns)) =
+        kernel_model.0.namespaces.get_mut(&mesh).zip(plan_of(old_state).namespaces.remove(&mesh))
     {
-        (current.firewall, current.firewall_ipv6, current.services) =
-            (previous.firewall, previous.firewall_ipv6, previous.services);
+        (model_mesh_netns.firewall, model_mesh_netns.firewall_ipv6, model_mesh_netns.services) =
+            (old_mesh_netns.firewall, old_mesh_netns.firewall_ipv6, old_mesh_netns.services);
     }
-    apply::execute_until_error(&mut model, &ops).unwrap();
-    assert_eq!(diff(&model.0, &plan_of(new_state)), vec![]);
+    apply::execute_until_error(&mut kernel_model, &ops).unwrap();
+    assert_eq!(diff(&kernel_model.0, &plan_of(new_state)), vec![]);
     !ops.is_empty()
 }
 
 #[test]
-fn incremental_node_update_matches_full_network_plan() {
+fn incremental_network_update_gives_same_kernel_state_as_full_recomputation() {
     let checked_count = std::cell::Cell::new(0);
     let random_bytes = || proptest::collection::vec(any::<u8>(), 320);
     proptest!(ProptestConfig::with_cases(512), |(octets in random_bytes(), other in random_bytes(), kept in random_bytes())| {
@@ -319,16 +341,17 @@ fn incremental_node_update_matches_full_network_plan() {
     assert!(checked_count.get() > 64, "only {} changes were little enough", checked_count.get());
 }
 
-/// Asserts that adding and removing a container's own rules matches the full plan. Returns whether it has such rules.
+/// Asserts that incrementally adding and removing the firewall rules of the container `record` gives the same result as recomputing all
+/// rules. Returns false if its rules cannot be updated incrementally.
 fn comes_and_goes_by_its_share(connected_state: &State, record: &Arc<SandboxRecord>) -> bool {
-    let shared_plan = |state: &State| {
+    let shared_plan = |network_state: &State| {
         let mut plan = Plan::default();
-        for network in &state.node.as_ref().unwrap().intent.networks {
-            plan.namespace_mut(&state.overlay_namespace(&network.id));
+        for network in &network_state.node.as_ref().unwrap().intent.networks {
+            plan.namespace_mut(&network_state.overlay_namespace(&network.id));
         }
         let host = plan.namespace_mut(&NetnsId::Host);
-        (host.firewall, host.firewall_ipv6) = (host_firewall(state), host_firewall_ipv6(state));
-        add_antispoof_rules(state, &mut plan);
+        (host.firewall, host.firewall_ipv6) = (host_firewall(network_state), host_firewall_ipv6(network_state));
+        add_antispoof_rules(network_state, &mut plan);
         plan
     };
     let Some(container_rules) =
@@ -338,24 +361,24 @@ fn comes_and_goes_by_its_share(connected_state: &State, record: &Arc<SandboxReco
     };
     let mut disconnected_state = connected_state.clone();
     disconnected_state.sandboxes.remove(&record.intent.id);
-    let mut model = Model(shared_plan(&disconnected_state));
+    let mut kernel_model = Model(shared_plan(&disconnected_state));
     for (ops, expected_state) in [
         (container_rules.ops_to_add_container(), connected_state),
         (container_rules.ops_to_remove_container(), &disconnected_state),
     ] {
-        apply::execute_until_error(&mut model, &ops).unwrap();
-        assert_eq!(diff(&model.0, &shared_plan(expected_state)), vec![]);
+        apply::execute_until_error(&mut kernel_model, &ops).unwrap();
+        assert_eq!(diff(&kernel_model.0, &shared_plan(expected_state)), vec![]);
     }
     !container_rules.ops_to_add_container().is_empty()
 }
 
 #[test]
-fn per_container_firewall_delta_matches_full_network_plan() {
+fn incremental_firewall_update_for_one_container_equals_full_recomputation() {
     let checked_count = std::cell::Cell::new(0);
     proptest!(ProptestConfig::with_cases(256), |(octets in proptest::collection::vec(any::<u8>(), 320))| {
         let mut state = state_of(&octets, None);
         state.kernel.guards_bridges = true;
-        let checked_sandboxes = state.sandboxes.values().filter(|record| comes_and_goes_by_its_share(&state, record));
+        let checked_sandboxes = state.sandboxes.values().filter(|sandbox_record| comes_and_goes_by_its_share(&state, sandbox_record));
         checked_count.set(checked_count.get() + checked_sandboxes.count());
     });
     assert!(checked_count.get() > 64, "only {} containers had a share of their own", checked_count.get());

@@ -1,6 +1,7 @@
 //! Resolves a container's requested networking into concrete addresses, interface names, gateway and ports.
 //!
-//! Called by `connect` under the lock. Invariant: a container keeps its earlier allocations, so resolving it again changes nothing.
+//! `connect` calls this module while holding the network state lock. Resolving is idempotent: a container keeps the addresses, interface
+//! names and ports that it was already assigned.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -24,19 +25,19 @@ use crate::state::{SandboxRecord, State};
 /// gives it external access. If the sandbox has other networks, the ingress network counts only with published ports, because an HTTP route
 /// alone gives no external access.
 pub(crate) fn needs_gateway_bridge(state: &State, intent: &SandboxIntent) -> Result<bool> {
-    let mut is_needed = false;
+    let mut needs_bridge = false;
     for endpoint in &intent.endpoints {
         match &endpoint.network {
             NetworkRef::Overlay(id) => {
                 let network = state.overlay_network(id)?;
                 let is_for_routes = network.ingress && endpoint.published.is_empty() && intent.endpoints.len() > 1;
-                is_needed |= !network.internal && !is_for_routes;
+                needs_bridge |= !network.internal && !is_for_routes;
             }
             NetworkRef::Local(id) if !state.local_network(id)?.internal => return Ok(false),
             NetworkRef::Local(_) => {}
         }
     }
-    Ok(is_needed)
+    Ok(needs_bridge)
 }
 
 /// Resolves a sandbox's network configuration. The state must exclude the sandbox's previous record.
@@ -71,16 +72,18 @@ pub(crate) fn resolve_sandbox(
     choose_ipv6_gateway(state, &desired_endpoints, &mut endpoints);
     assign_interface_names(state, &mut endpoints, previous_record);
     choose_ipv4_gateway(state, &desired_endpoints, &mut endpoints);
-    let egress = endpoints
+    let default_route_via = endpoints
         .iter()
         .find(|attached_endpoint| attached_endpoint.default_route)
         .or_else(|| endpoints.iter().find(|attached_endpoint| attached_endpoint.has_default_route()));
-    let egress = egress.and_then(|attached_endpoint| state.networks.get(&attached_endpoint.network));
-    let default_host_ip =
-        egress.and_then(NetworkDefinition::default_host_binding).or_else(|| host_binding_if_ipv4_only(&endpoints));
+    let default_route_via =
+        default_route_via.and_then(|attached_endpoint| state.networks.get(&attached_endpoint.network));
+    let default_host_ip = default_route_via
+        .and_then(NetworkDefinition::default_host_binding)
+        .or_else(|| host_binding_if_ipv4_only(&endpoints));
     // In routed mode, clients connect to the container directly.
     let is_routed = |host: IpAddr| {
-        egress.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
+        default_route_via.is_some_and(|network| network.gateway_mode(Family::from_address(host)) == GatewayMode::Routed)
     };
     let previous_ports = previous_record.map(|record| record.sandbox.ports.as_slice()).unwrap_or_default();
     Ok(Sandbox {
@@ -116,8 +119,8 @@ fn published_port_families(endpoints: &[Endpoint]) -> Vec<Family> {
     Family::ALL.into_iter().filter(|family| if *family == Family::Ipv4 { has_ipv4 } else { has_ipv6 }).collect()
 }
 
-/// Returns 0.0.0.0 if only IPv4 has a default route. An internal network admits no clients that are DNATed to it over
-/// IPv6; without such rules they are proxied instead ([`crate::Doors`]).
+/// Returns 0.0.0.0 as the host address for published ports if the container has a default route for IPv4 but not for IPv6. This avoids IPv6
+/// DNAT rules, whose traffic an internal network would drop. IPv6 clients are served by the userland proxy instead ([`crate::Doors`]).
 fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
     let over_ipv4 = endpoints.iter().any(|endpoint| endpoint.is_bridged() && endpoint.default_route);
     let over_ipv6 =

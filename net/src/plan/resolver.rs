@@ -11,8 +11,8 @@ use crate::model::ruleset::{DESTINATION_PORT, SOURCE_PORT, concat_rule, replace_
 use crate::state::DnsRedirect;
 
 const PORT: u16 = 53;
-/// Priorities at which the container's own rules see what they would with NAT: connections to port 53, and the real
-/// port in filter chains.
+/// The netfilter priorities of the chains that rewrite the ports of DNS queries and responses. They make the rewrite look like NAT to the
+/// container's firewall: conntrack sees connections to port 53, and filter chains see the DNS server's real port.
 const AFTER_NAT: i32 = -99;
 const BEFORE_TRACKING: i32 = -300;
 

@@ -46,7 +46,8 @@ pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress_en
         ]);
         rules.redirects.push(concat_rule([from_proxy, ruleset::dnat(target_ip.into(), *port)]));
     }
-    // A proxy may learn of a route before this task does, and must not reach a published port of the same number meanwhile.
+    // Exempt all other connections from the HTTP proxies from the DNAT rules for published ports. A proxy may use a new route before this
+    // task's rules are updated, and must not reach a published port that has the same number.
     rules.redirects.push(concat_rule([match_unrouted(), ruleset::accept_packet()]));
     if !record.route_ports.is_empty() {
         let balancer_addresses =
@@ -57,14 +58,17 @@ pub(super) fn plan_route_ports(state: &State, record: &SandboxRecord, ingress_en
 }
 
 impl Sandbox {
-    /// The address at which the proxies' connections arrive. It is the first address of the task's host name in its
-    /// /etc/hosts: some servers listen only there.
+    /// Returns the task's IP address to which connections from the HTTP proxies are DNATed. It is the first address listed for the task's
+    /// hostname in its `/etc/hosts`, because some servers listen only on that address.
     pub fn route_target(&self, ingress_endpoint: &Endpoint) -> Ipv4Addr {
-        let other_endpoints =
-            || self.endpoints.iter().filter(|it| it.network != ingress_endpoint.network && it.ipv4().is_some());
-        let user_network = other_endpoints().find(|it| it.network_name != names::GATEWAY_BRIDGE);
+        let other_endpoints = || {
+            self.endpoints
+                .iter()
+                .filter(|endpoint| endpoint.network != ingress_endpoint.network && endpoint.ipv4().is_some())
+        };
+        let user_network = other_endpoints().find(|endpoint| endpoint.network_name != names::GATEWAY_BRIDGE);
         user_network
-            .or_else(|| other_endpoints().find(|it| it.default_route))
+            .or_else(|| other_endpoints().find(|endpoint| endpoint.default_route))
             .unwrap_or(ingress_endpoint)
             .address
             .addr()

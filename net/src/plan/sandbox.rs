@@ -37,12 +37,12 @@ pub(crate) fn plan_sandbox(state: &State, record: &SandboxRecord, plan: &mut Pla
     // As in Docker: an unprivileged server may listen on port 80, and ping works without privileges.
     netns_state.sysctls.insert("net/ipv4/ip_unprivileged_port_start".to_owned(), "0".to_owned());
     netns_state.sysctls.insert("net/ipv4/ping_group_range".to_owned(), "0 2147483647".to_owned());
-    let requested = record
+    let user_sysctls = record
         .intent
         .sysctls
         .iter()
         .filter_map(|(name, value)| Some((crate::model::sysctl_name::sysctl_name_to_path(name)?, value.clone())));
-    netns_state.sysctls.extend(requested);
+    netns_state.sysctls.extend(user_sysctls);
     for endpoint in &record.sandbox.endpoints {
         plan_endpoint(state, &record.intent.id, endpoint, &netns, plan, scope)?;
     }
@@ -129,8 +129,8 @@ pub(crate) fn add_sandbox_to_scope(state: &State, record: &SandboxRecord, scope:
 }
 
 /// The namespace that holds the outer end of an endpoint's veth pair.
-pub(super) fn outer_veth_namespace(state: &State, endpoint: &Endpoint) -> NetnsId {
-    if endpoint.overlay { state.overlay_namespace(&endpoint.network) } else { NetnsId::Host }
+pub(super) fn outer_veth_namespace(network_state: &State, endpoint: &Endpoint) -> NetnsId {
+    if endpoint.overlay { network_state.overlay_namespace(&endpoint.network) } else { NetnsId::Host }
 }
 
 fn plan_endpoint(
@@ -139,7 +139,7 @@ fn plan_endpoint(
     endpoint: &Endpoint,
     sandbox_netns: &NetnsId,
     plan: &mut Plan,
-    scope: &mut Scope,
+    observe_scope: &mut Scope,
 ) -> Result<()> {
     let netns_state = plan.namespace_mut(sandbox_netns);
     netns_state.addresses.extend(endpoint.ipv4().map(|address| (endpoint.interface.clone(), address.into())));
@@ -161,7 +161,7 @@ fn plan_endpoint(
     }
     if let Some(parent) = &endpoint.parent {
         if let Some(vlan) = state.networks.get(&endpoint.network).and_then(|network| network.vlan.clone()) {
-            add_link_to_scope(scope, &NetnsId::Host, &parent.link);
+            add_link_to_scope(observe_scope, &NetnsId::Host, &parent.link);
             plan.namespace_mut(&NetnsId::Host).links.insert(parent.link.clone(), Link::new(LinkKind::Vlan(vlan)));
         }
         let netns_state = plan.namespace_mut(sandbox_netns);
@@ -183,7 +183,7 @@ fn plan_endpoint(
         (names::OVERLAY_BRIDGE.to_owned(), PortMode::default(), mtu)
     } else {
         let network = state.local_network(&endpoint.network)?;
-        plan_bridge(state, network, plan, scope);
+        plan_bridge(state, network, plan, observe_scope);
         (bridge_name(network), bridge_port_mode(state, network), endpoint.mtu)
     };
     let port = names::outer_veth_name(id.as_str(), endpoint.network.as_str());
@@ -191,7 +191,8 @@ fn plan_endpoint(
     let inner_end = VethEnd { netns: sandbox_netns.clone(), name: &endpoint.interface };
     plan_veth_pair(plan, &outer_end, &bridge_name, &inner_end, endpoint.mac, mtu, port_mode);
     if !endpoint.overlay {
-        // Some frames are delivered at the bridge port itself, and the host would accept their sender as an IPv6 router.
+        // Disable IPv6 on the host's end of the veth pair. Some frames are delivered to that interface instead of the bridge, so the host
+        // could otherwise accept a container as its IPv6 router.
         plan.namespace_mut(&NetnsId::Host).sysctls.insert(disable_ipv6_sysctl(&port), "1".to_owned());
     }
     Ok(())
@@ -261,8 +262,8 @@ pub(crate) fn bridge_mtu(state: &State, network: &NetworkDefinition) -> u32 {
 /// With `br_netfilter`, the IP rules isolate containers, and a frame NATed back to its sender must leave by the same
 /// port (hairpin). Without it, the bridge isolates the ports, and NATed packets are routed.
 pub(crate) fn bridge_port_mode(state: &State, network: &NetworkDefinition) -> PortMode {
-    let filters = state.kernel.ipv4.filters_bridged;
-    PortMode { isolated: !network.icc && !filters, hairpin: filters }
+    let has_br_netfilter = state.kernel.ipv4.filters_bridged;
+    PortMode { isolated: !network.icc && !has_br_netfilter, hairpin: has_br_netfilter }
 }
 
 /// Adds a local network's bridge to the host.
@@ -296,7 +297,8 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
         }
     };
     if is_without_ipv6 {
-        // Otherwise the bridge would get a link-local address at which containers reach the host, and accept a container as its router.
+        // Disable IPv6 on the bridge. Otherwise it would get a link-local address through which containers could reach the host, and the
+        // host could accept a container as its IPv6 router.
         host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "1".to_owned());
     }
     let ipv6 = network.ipv6.as_ref().filter(|_| network.host_has_gateway_address(Family::Ipv6));
@@ -306,7 +308,8 @@ pub(crate) fn plan_bridge(state: &State, network: &NetworkDefinition, plan: &mut
     host.sysctls.insert(FORWARDING_IPV6.to_owned(), "1".to_owned());
     host.sysctls.insert(format!("net/ipv6/conf/{name}/disable_ipv6"), "0".to_owned());
     host.sysctls.insert(format!("net/ipv6/conf/{name}/accept_ra"), "0".to_owned());
-    // The equivalent of `route_localnet` for ::1. If bridged frames are NATed, the kernel rejects them as if they came from outside.
+    // Add a route for `::1` on the bridge, as the IPv6 equivalent of the `route_localnet` sysctl. Skip it if `br_netfilter` applies NAT to
+    // bridged frames, because the kernel then rejects these packets as external.
     if !state.kernel.ipv6.filters_bridged {
         let destination = Ipv6Net::from(Ipv6Addr::LOCALHOST).into();
         host.routes.insert(Route { destination, gateway: None, link: name });

@@ -268,7 +268,7 @@ fn choices(firewall: Option<Firewall>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn host_dnats_to_local_tasks_and_balancer_handles_remote_tasks() {
+fn routing_mesh_dnats_directly_to_local_task_and_load_balances_to_remote_task() {
     let mut state = state_with(Backend::Nftables);
     let remote_task = task("ingress", [10, 0, 0, 5], REMOTE_ADDRESS, true);
     record_of(&mut state).intent.endpoints.insert(remote_task);
@@ -463,7 +463,7 @@ fn container_address_is_never_allocated_twice() {
 }
 
 #[test]
-fn service_index_keeps_ports_and_names_while_any_service_uses_them() {
+fn removing_service_keeps_published_port_and_dns_name_used_by_another_service() {
     let (mut services, ingress) = (node_intent().services, network_id("ingress"));
     let web = Arc::clone(services.iter().find(|it| it.network == ingress).unwrap());
     let other =
@@ -550,7 +550,7 @@ fn endpoint_mtu_follows_uplink_between_1280_and_1500() {
 }
 
 #[test]
-fn node_intent_drops_endpoints_and_services_of_unknown_networks() {
+fn without_orphaned_members_removes_endpoints_and_services_of_unknown_networks() {
     let mut intent = node_intent();
     let count = intent.endpoints.len();
     intent.endpoints.insert(task("elsewhere", [10, 0, 9, 4], REMOTE_ADDRESS, true));
@@ -564,7 +564,7 @@ fn node_intent_drops_endpoints_and_services_of_unknown_networks() {
 }
 
 #[test]
-fn overlay_endpoint_is_indexed_under_its_current_service() {
+fn endpoint_lookup_by_service_reflects_replaced_and_removed_endpoints() {
     let (mut endpoints, app) = (node_intent().endpoints, network_id("app"));
     endpoints.insert(OverlayEndpoint {
         service: None,
@@ -577,7 +577,7 @@ fn overlay_endpoint_is_indexed_under_its_current_service() {
 }
 
 #[test]
-fn inconsistent_node_intent_is_rejected() {
+fn network_validation_rejects_duplicate_vni_second_ingress_and_ip_outside_subnet() {
     let refused = |change: &dyn Fn(&mut NodeIntent)| {
         let mut intent = node_intent();
         change(&mut intent);

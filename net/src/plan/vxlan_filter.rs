@@ -43,7 +43,8 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
     let mut rules = Vec::new();
     if let Some(guard_chain) = ruleset.chains.iter_mut().find(|chain| chain.name == GUARD) {
         let match_from_container = || concat_rule([match_vxlan(), ruleset::match_incoming_link_in_set(BRIDGES)]);
-        // A container's VXLAN packet would leave with its node's source address.
+        // Drop VXLAN packets that a container sends to a swarm node. Masquerading would give them this node's source address, so the
+        // receiving node would trust them.
         let to_nodes = vec![ruleset::load_destination(Family::Ipv4), E::InSet { set: NODES.to_owned() }];
         guard_chain.rules.push(concat_rule([match_from_container(), to_nodes, ruleset::drop_packet()]));
         // A container's VXLAN packet may have any source and destination address.
@@ -56,7 +57,8 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         let match_local_vni =
             || concat_rule([match_vxlan(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
         let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
-        // Other nodes do not know this node's other addresses, so they let their containers send to them.
+        // Also drop VXLAN packets sent to an address of this host that is not a known node address. Other nodes only stop their containers
+        // from sending VXLAN packets to known node addresses.
         let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         rules
             .extend([from_others, to_others].map(|unknown_peer_match| {

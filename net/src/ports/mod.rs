@@ -71,20 +71,20 @@ pub(crate) fn allocate_host_ports(
     for mapping in mappings {
         let mut host_ips = host_addresses_for_mapping(intent, mapping, families)?;
         host_ips.retain(|host| !is_routed(*host));
-        let existing = previous_ports.iter().filter(|old_port| {
+        let previous_bindings = previous_ports.iter().filter(|old_port| {
             host_ips.contains(&old_port.host_ip)
                 && old_port.container_port == mapping.container_port
                 && old_port.protocol == mapping.protocol
                 && mapping.host_port.is_none_or(|port| port == old_port.host_port)
                 && !bound_ports.contains(old_port)
         });
-        let existing: Vec<&BoundPort> = existing.collect();
+        let previous_bindings: Vec<&BoundPort> = previous_bindings.collect();
         let earlier_ports = bound_ports.clone();
-        let allocate_on = |host: IpAddr, port: u16| match existing
+        let allocate_on = |host: IpAddr, port: u16| match previous_bindings
             .iter()
             .find(|old_port| old_port.host_ip == host && old_port.host_port == port)
         {
-            Some(existing) => Ok(BoundPort::clone(existing)),
+            Some(previous_bindings) => Ok(BoundPort::clone(previous_bindings)),
             None => check_port_available(
                 state,
                 &intent.id,
@@ -95,7 +95,7 @@ pub(crate) fn allocate_host_ports(
         };
         let allocate_on_all_hosts =
             |port: u16| host_ips.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
-        let previous_port = existing.first().map(|existing| existing.host_port);
+        let previous_port = previous_bindings.first().map(|previous_bindings| previous_bindings.host_port);
         bound_ports.extend(match mapping.host_port {
             Some(port) => allocate_on_all_hosts(port)?,
             None => take_first_free_port(
@@ -154,10 +154,10 @@ fn check_port_available(
         return Err(Error::PortAllocated { host_ip, port, owner });
     }
     // The container's shim still holds its previous ports, and listens on them over IPv6 too.
-    let is_reused = previous_ports
+    let held_by_container = previous_ports
         .iter()
         .any(|old_port| (old_port.host_port, old_port.protocol) == (port, requested_port.protocol));
-    if !state.ports_elsewhere && !is_reused {
+    if !state.ports_elsewhere && !held_by_container {
         check_port_bindable(&requested_port).map_err(|source| to_port_bind_error(&requested_port, source))?;
     }
     Ok(requested_port)

@@ -13,15 +13,15 @@ use crate::kernel::descriptors::raise_open_file_limit;
 /// A host port; 0.0.0.0 and :: mean all addresses of that family.
 pub type HostPort = (IpAddr, u16, PortProtocol);
 
-/// Up to this many ports fit into any process's descriptor limit.
+/// The number of host ports that can be reserved, with one socket each, without raising the process's open file limit.
 const PORTS_WITHIN_DEFAULT_LIMIT: usize = 256;
 
 /// Ports that no other process can bind until this is dropped.
 #[derive(Debug, Default)]
 pub struct HeldPorts {
     reserved: BTreeMap<HostPort, Socket>,
-    /// Ports that were free when published but for which no descriptor is left. They are checked only once, as there
-    /// may be thousands.
+    /// Published ports that were found free but could not be reserved, because the open file limit was reached. They are not checked for
+    /// conflicts again, since there may be thousands.
     seen: BTreeSet<HostPort>,
 }
 
@@ -86,8 +86,8 @@ pub(crate) fn bind_host_port(
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,
         PortProtocol::Sctp if sockets::has_sctp() => Type::STREAM,
-        // The kernel still translates SCTP packets. A socket would load the SCTP module, which breaks the associations
-        // of userspace SCTP stacks.
+        // Do not reserve SCTP ports; DNAT works for them without a socket. Creating an SCTP socket would load the kernel's SCTP module,
+        // which breaks the connections of userspace SCTP stacks.
         PortProtocol::Sctp => return Ok(None),
     };
     let address = SocketAddr::new(address, port);
@@ -135,7 +135,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn port_conflict_is_detected_beyond_the_reservation_limit() {
+    fn reserve_ports_reports_port_in_use_even_after_socket_limit_is_reached() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         let at = |third, last| (IpAddr::from([127, 0, third, last]), port, PortProtocol::Tcp);

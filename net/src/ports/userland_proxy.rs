@@ -1,9 +1,8 @@
 //! Userland proxy ([`run_userland_proxy`]) for published ports that DNAT rules cannot forward to the container.
 //!
-//! With root, rules translate addresses, except for IPv6 clients of a container without IPv6 ([`crate::Doors`]). A
-//! rootless user cannot add rules to the host's network, so one process per container listens there and connects to the
-//! container from within the user's network namespace. The container sees all such clients as its network's gateway
-//! address.
+//! When skep runs as root, this proxy is needed only for IPv6 clients of an IPv4-only container ([`crate::Doors`]). Rootless skep cannot
+//! add DNAT rules on the host, so one proxy process per container listens on the host and connects to the container from the rootless
+//! network namespace. To the container, all proxied clients appear to come from its network's gateway address.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -127,8 +126,8 @@ impl PortListener {
     }
 }
 
-fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
-    Ok(net.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
+fn published_ports(network_manager: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
+    Ok(network_manager.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
 }
 
 fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {
@@ -211,7 +210,8 @@ async fn proxy_udp(socket: UdpSocket, find_backend: impl Fn() -> io::Result<Sock
                 if !upstream_sockets.contains_key(&client) || last_lookup.elapsed() >= ADDRESS_CACHE_TTL {
                     (found, last_lookup) = (find_backend().ok(), Instant::now());
                 }
-                // While a port is draining, the lookup returns no address, and the existing clients are kept.
+                // Drop the existing UDP client sessions only if the container has a new address. While the port is being drained,
+                // `find_backend` returns no address, and those sessions must continue.
                 if found.is_some() && found != backend {
                     backend = found;
                     upstream_sockets.clear();

@@ -29,18 +29,18 @@ pub(crate) fn execute_by_failure_domain<P: Ord>(
     ops: &[Op],
     domain_of: impl Fn(&Op) -> P,
 ) -> BTreeMap<P, Error> {
-    let mut failures = BTreeMap::new();
+    let mut errors_by_domain = BTreeMap::new();
     for op in ops {
         let failure_domain = domain_of(op);
-        if failures.contains_key(&failure_domain) {
+        if errors_by_domain.contains_key(&failure_domain) {
             continue;
         }
         tracing::debug!(?op, "apply");
         if let Err(failure) = kernel.execute(op) {
-            failures.insert(failure_domain, failure);
+            errors_by_domain.insert(failure_domain, failure);
         }
     }
-    failures
+    errors_by_domain
 }
 
 /// Executes all operations, continuing after failures.

@@ -2,8 +2,8 @@
 //! plan is unchanged, and for which the kernel has sent no notification since. Scanning one takes a millisecond, and a
 //! node may have a thousand.
 //!
-//! Invariant: a namespace is skipped only if a scan found it intact **after** its last notification was consumed, and it already had its
-//! NSID before that.
+//! Invariant: a scan skips a network namespace only if an earlier scan found it correctly configured **after** its last netlink change
+//! notification was read. The namespace must already have had its ID (NSID) by then, because notifications are matched by that ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -31,7 +31,7 @@ type TrackedNamespaces = BTreeMap<NetnsId, (i32, Plan)>;
 /// The state kept between scans of the kernel's network state. With the default value, a scan skips no namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeTracker {
-    /// The notification listener, and when it started.
+    /// The netlink monitor that receives the kernel's network change notifications, and the time at which it was subscribed.
     notices: Option<(NetlinkMonitor, Instant)>,
     /// The network namespaces that matched the desired state in the last scan.
     in_sync: TrackedNamespaces,
@@ -44,7 +44,7 @@ pub(crate) struct ChangeTracker {
 pub(crate) struct Scan {
     shares: TrackedNamespaces,
     skipped: BTreeSet<NetnsId>,
-    /// Whether the scan also skips the host-side veth ends of the skipped namespaces.
+    /// Whether the scan, when it skips a container's network namespace, also skips that container's veth interfaces on the host.
     with_ports: bool,
 }
 
@@ -59,22 +59,23 @@ impl ChangeTracker {
         self
     }
 
-    /// Starts a scan for `desired_plan`. Unless it [finishes](Self::finish_scan), the next scan skips nothing.
+    /// Starts comparing the kernel's network state with `desired_plan`, and determines which unchanged namespaces can be skipped. If the
+    /// caller does not [finish](Self::finish_scan) this scan, the next one checks every namespace.
     pub(crate) fn start_scan(&mut self, paths: &NetPaths, desired_plan: &Plan) -> Scan {
         let synced_namespaces = std::mem::take(&mut self.in_sync);
         let Some((monitor, _)) = &self.notices else { return Scan::default() };
         let all_namespaces = tracked_namespaces(paths, desired_plan).unwrap_or_default();
         let Ok(changed_namespaces) = monitor.drain_changed_namespaces() else {
-            // Notifications were lost, so subscribe again and skip no namespace. This scan's results must still be recorded, because with
-            // this much churn another scan follows under the lock.
+            // Netlink notifications were lost, so any namespace may have changed. Resubscribe and scan them all. Still record this scan's
+            // results, because so many changes lead to a second scan that runs under the network state lock.
             self.notices = None;
             self.subscribe_to_netlink();
             return Scan { shares: all_namespaces, ..Scan::default() };
         };
-        let is_unchanged =
+        let is_netns_unchanged =
             |nsid| !changed_namespaces.routing.contains(&Some(nsid)) && !changed_namespaces.rules.contains(&Some(nsid));
         let skipped_namespaces = all_namespaces.iter().filter(|(netns, tracked_entry)| {
-            is_unchanged(tracked_entry.0) && synced_namespaces.get(netns) == Some(tracked_entry)
+            is_netns_unchanged(tracked_entry.0) && synced_namespaces.get(netns) == Some(tracked_entry)
         });
         let skipped_namespaces = skipped_namespaces.map(|(netns, _)| netns.clone()).collect();
         // The host's namespace may have an nsid too.
@@ -103,20 +104,21 @@ impl ChangeTracker {
 }
 
 impl Scan {
-    /// The part of the plan that still has to be observed; `scope` is narrowed to it.
-    pub(crate) fn plan_left_to_observe(&self, desired: &Plan, scope: &mut Scope) -> Plan {
-        scope.retain(|netns, _| !self.skipped.contains(netns));
+    /// Returns `desired` without the network namespaces that this scan skips as unchanged. Also removes those namespaces from
+    /// `observe_scope`, so that they are not read from the kernel.
+    pub(crate) fn plan_left_to_observe(&self, desired: &Plan, observe_scope: &mut Scope) -> Plan {
+        observe_scope.retain(|netns, _| !self.skipped.contains(netns));
         let remaining_plan = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
         let mut remaining_plan = Plan {
             namespaces: remaining_plan.map(|(netns, netns_state)| (netns.clone(), netns_state.clone())).collect(),
         };
         let skipped_plans = self.skipped.iter().filter(|_| self.with_ports).filter_map(|netns| self.shares.get(netns));
-        for ports in skipped_plans.filter_map(|(_, netns_plan)| netns_plan.namespaces.get(&NetnsId::Host)) {
-            for port in ports.links.keys() {
+        for host_side_state in skipped_plans.filter_map(|(_, netns_plan)| netns_plan.namespaces.get(&NetnsId::Host)) {
+            for port in host_side_state.links.keys() {
                 let host = remaining_plan.namespace_mut(&NetnsId::Host);
                 host.links.remove(port);
                 host.sysctls.remove(&plan::disable_ipv6_sysctl(port));
-                if let Some(NetnsScope::Links { names, .. }) = scope.get_mut(&NetnsId::Host) {
+                if let Some(NetnsScope::Links { names, .. }) = observe_scope.get_mut(&NetnsId::Host) {
                     names.remove(port);
                 }
             }
@@ -124,8 +126,8 @@ impl Scan {
         remaining_plan
     }
 
-    /// If a veth pair's inner end was skipped, assumes that its existing outer end matches `desired_plan`, because neither end is replaced
-    /// without the other.
+    /// Fills in the peer of each observed veth interface whose container end is in a skipped namespace, using `desired_plan`. This is safe
+    /// because one end of a veth pair cannot be replaced without the other.
     pub(crate) fn fill_in_veth_peers(&self, observed_plan: &mut Plan, desired_plan: &Plan) {
         for (netns, netns_state) in &mut observed_plan.namespaces {
             for (name, link) in &mut netns_state.links {

@@ -1,7 +1,8 @@
 //! Network diagnostics: compares the kernel with the plan, probes connectivity to other nodes, and checks the host's
 //! settings.
 //!
-//! Called by `cli`, and by the agent on behalf of a manager. It changes nothing unless asked to repair.
+//! The network diagnostics are run by the CLI, or by the agent at a manager's request. They do not modify the network configuration unless
+//! the caller requests a repair.
 
 pub(crate) mod tunnel_probe;
 
@@ -81,15 +82,15 @@ impl Net {
             remove_replaced(&self.paths.no_bridge_rules_marker())?;
             remove_replaced(&self.paths.no_service_timeouts_marker())?;
         }
-        let state = self.load_state()?;
+        let network_state = self.load_state()?;
         let mut kernel = Linux::new(&self.paths);
-        let (_, ops) = self.diff_kernel_against_plan(&state, &mut ChangeTracker::default(), &mut kernel)?;
+        let (_, ops) = self.diff_kernel_against_plan(&network_state, &mut ChangeTracker::default(), &mut kernel)?;
         let mut report = NodeReport::default();
         if should_repair && !ops.is_empty() {
-            self.repair_kernel_state(&state, false, &mut ChangeTracker::default(), &mut kernel, &mut report)?;
+            self.repair_kernel_state(&network_state, false, &mut ChangeTracker::default(), &mut kernel, &mut report)?;
         }
         let is_repaired = should_repair && report.failures.is_empty();
-        let remedy = match (should_repair, state.node.is_some()) {
+        let remedy = match (should_repair, network_state.node.is_some()) {
             (false, true) => "nothing, if it is gone in ten seconds; `--repair` fixes it immediately",
             (false, false) => "`--repair` fixes it, and so does starting the next container",
             (true, _) => "see what could not be repaired",
@@ -114,8 +115,8 @@ impl Net {
         if record.intent.services.iter().all(|service| service.ports.is_empty()) {
             return Ok(None);
         }
-        let state = self.load_state()?;
-        let is_ipv6_blocked = state.mesh_ipv6_address().is_some() && state.kernel.ipv6.filters_bridged;
+        let network_state = self.load_state()?;
+        let is_ipv6_blocked = network_state.mesh_ipv6_address().is_some() && network_state.kernel.ipv6.filters_bridged;
         Ok(is_ipv6_blocked.then(|| {
             Finding::new(
                 "published ports of services are refused at ::1: bridged frames pass the rules of IPv6 here (br_netfilter)",
@@ -136,8 +137,8 @@ impl Net {
             for (node, balancer_address) in remote_balancer_addresses(record, network) {
                 if !covered_nodes.contains(&node) {
                     covered_nodes.push(node);
-                    let probe = probes_by_netns.entry(plan::balancer_namespace(network));
-                    probe
+                    let netns_probe_entry = probes_by_netns.entry(plan::balancer_namespace(network));
+                    netns_probe_entry
                         .or_insert_with(|| (record.overlay_mtu(network), BTreeMap::new()))
                         .1
                         .insert(balancer_address, node);
@@ -211,8 +212,9 @@ impl Net {
         let marker_path = self.paths.bad_checksums_marker();
         std::fs::write(&marker_path, []).map_err(FileError::context("write", marker_path))?;
         for network in &record.intent.networks {
-            let result = kernel.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
-            if let Err(failure) = result {
+            let disable_result =
+                kernel.disable_checksum_offload(&state.overlay_namespace(&network.id), names::OVERLAY_VXLAN);
+            if let Err(failure) = disable_result {
                 tracing::warn!(%failure, network.name = network.name, "cannot disable checksum offload");
             }
         }
@@ -239,7 +241,8 @@ impl Net {
 /// answer.
 const PROBED_NODES_MAX: usize = 3;
 
-/// The load balancer addresses of the nodes that follow this one in address order, and the namespace to probe them from.
+/// Chooses the targets for testing checksum offload: the load balancer IPs of the next `PROBED_NODES_MAX` nodes after this one, ordered by
+/// node address. Also returns the network namespace from which to send the probes.
 fn checksum_probe_targets(record: &NodeRecord) -> Option<(NetnsId, Vec<Ipv4Addr>)> {
     let balanced_networks = record.intent.networks.iter().filter(|network| network.lb_address.is_some());
     let network = balanced_networks.max_by_key(|network| network.ingress)?;
@@ -261,13 +264,15 @@ fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Ve
 fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
-        let mut count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
+        let mut nodes_per_address: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
         for (node, _) in remote_balancer_addresses(record, network) {
-            *count.entry(node).or_default() += 1;
+            *nodes_per_address.entry(node).or_default() += 1;
         }
-        for (node, count) in count.into_iter().filter(|(_, count)| *count > 1) {
+        for (node, nodes_per_address) in
+            nodes_per_address.into_iter().filter(|(_, nodes_per_address)| *nodes_per_address > 1)
+        {
             findings.push(Finding::new(
-                format!("{count} nodes have the address {node}"),
+                format!("{nodes_per_address} nodes have the address {node}"),
                 "give each node its own address, and rejoin it with --advertise-addr",
             ));
         }

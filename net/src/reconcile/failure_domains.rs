@@ -1,8 +1,8 @@
 //! Splits a node's data plane into failure domains, so that one part that cannot be set up does not block the others.
 //!
-//! Used by `node`. Invariant: every operation belongs to one part. A link between two namespaces belongs to the part
-//! that depends on it: a container's veth and its configuration to the container, a load balancer's veth to its
-//! network.
+//! Used by the `node` module. Invariant: every kernel operation belongs to exactly one failure domain. A veth pair between two namespaces
+//! belongs to the domain that needs it: a container's veth and its configuration belong to the container, and a load balancer's veth
+//! belongs to its network.
 
 use crate::model::names::{BALANCER_PREFIX, INGRESS_SANDBOX, OVERLAY_PREFIX};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,10 +23,11 @@ use crate::plan;
 pub(crate) enum FailureDomain {
     /// An overlay, with its load balancer.
     Network(NetworkId),
-    /// A link, with its configuration, in a namespace other than those of the host, the desired overlays and their load balancers: for
-    /// example, a container's endpoint. Holds the namespace's and the link's name.
+    /// One network interface and its configuration, typically a container's, identified as `(namespace name, interface name)`. Not used for
+    /// interfaces in the namespaces of the host, the desired overlay networks or their load balancers.
     Leg(String, String),
-    /// The rest of a container's network namespace, or of the namespace of an overlay that is being removed.
+    /// Everything in the named network namespace that does not belong to a single interface. The namespace is a container's, or that of an
+    /// overlay network that is being removed.
     Other(String),
     /// The host's namespace.
     Host,
@@ -67,7 +68,8 @@ impl FailureDomains {
         self.failure_domain_of_namespace(netns, Some(link))
     }
 
-    /// The namespaces that a failure domain's operations run in.
+    /// Returns the network namespaces affected by those `ops` that belong to `domain`, including the namespace at the other end of each
+    /// veth pair.
     pub(crate) fn namespaces_in_domain(&self, domain: &FailureDomain, ops: &[Op]) -> BTreeSet<NetnsId> {
         let domain_ops = ops.iter().filter(|op| self.failure_domain_of_op(op) == *domain);
         let peer_namespace =
@@ -92,11 +94,11 @@ pub(crate) fn without_conflicting_networks(
     previous_intent: Option<&NodeIntent>,
 ) -> (NodeIntent, Vec<NodeFailure>) {
     let mut ids: Vec<NetworkId> = desired.networks.iter().map(|network| network.id.clone()).collect();
-    let is_new = |id: &NetworkId| {
+    let is_new_network = |id: &NetworkId| {
         !previous_intent
             .is_some_and(|previous_intent| previous_intent.networks.iter().any(|existing| existing.id == *id))
     };
-    ids.sort_by_key(|id| (is_new(id), id.clone()));
+    ids.sort_by_key(|id| (is_new_network(id), id.clone()));
     ids.dedup();
     let mut valid_intent = NodeIntent { networks: Vec::new(), ..desired.without_endpoints_and_services() };
     let mut failures = Vec::new();
@@ -132,13 +134,14 @@ pub(crate) fn remove_invalid_members(
         let validation_result = endpoint.validate(networks.get(&endpoint.network).copied());
         validation_result.map_err(|error| errors.push((endpoint.network.clone(), error))).is_ok()
     });
-    let desired = intent.services.clone();
+    let desired_services = intent.services.clone();
     let previous_version = |service: &ServiceIntent| previous_intent?.service(&service.network, &service.id);
     let port_keys = |service: &ServiceIntent| -> BTreeSet<_> {
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
     let mut port_owners = BTreeMap::new();
-    for (current, previous) in desired.iter().filter_map(|service| Some((service, previous_version(service)?))) {
+    for (current, previous) in desired_services.iter().filter_map(|service| Some((service, previous_version(service)?)))
+    {
         port_owners
             .extend(port_keys(current).intersection(&port_keys(previous)).map(|number| (*number, current.key())));
     }
@@ -150,7 +153,7 @@ pub(crate) fn remove_invalid_members(
         validation_result.map(|()| port_owners.extend(claimed_ports.into_iter().map(|number| (number, service.key()))))
     };
     let rejected_services: Vec<_> =
-        desired.iter().filter_map(|service| Some((service, validate_service(service).err()?))).collect();
+        desired_services.iter().filter_map(|service| Some((service, validate_service(service).err()?))).collect();
     for (service, error) in rejected_services {
         match previous_version(service).filter(|previous_version| validate_service(previous_version).is_ok()) {
             Some(previous_version) => intent.services.insert(previous_version.clone()),
@@ -166,7 +169,8 @@ pub(crate) fn is_container_namespace(netns: &NetnsId) -> bool {
     matches!(netns, NetnsId::Named(name) if !is_node_namespace(name))
 }
 
-/// Whether a namespace is one that only a node's data plane has.
+/// Whether `name` is one of the network namespaces that swarm networking creates: the ingress namespace, a load balancer's or an overlay
+/// network's.
 pub(crate) fn is_node_namespace(name: &str) -> bool {
     name == INGRESS_SANDBOX || name.starts_with(BALANCER_PREFIX) || name.starts_with(OVERLAY_PREFIX)
 }

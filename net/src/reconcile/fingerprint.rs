@@ -1,8 +1,9 @@
 //! A fingerprint of the host side of local container networks, with which a command cheaply detects external changes
 //! outside of a swarm.
 //!
-//! The fingerprint is written after the host's rules were compared with the plan, and is read by `repair`. Invariant: it only decides
-//! whether to compare them again. Repairs follow from the stored network records, so an outdated fingerprint costs only one comparison.
+//! The fingerprint file is written after the host's firewall rules have been verified, and `repair` reads it to decide whether to verify
+//! them again. Invariant: repairs are computed from the stored network records, never from the fingerprint. A stale fingerprint therefore
+//! only causes one extra verification.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -20,7 +21,8 @@ use crate::plan;
 use crate::reconcile::linux::Linux;
 use crate::state::State;
 
-/// The state of the host while the networks are intact.
+/// A summary of the host's nftables generation, interfaces and addresses, taken when container networking was known to be correct. A later
+/// mismatch suggests an external change.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct HostFingerprint {
     /// The nftables generation of the host when skep's rules last matched the plan.
@@ -32,7 +34,8 @@ pub(crate) struct HostFingerprint {
 }
 
 impl HostFingerprint {
-    /// Captures the host fingerprint for this network state, with the current nftables ruleset generation.
+    /// Records the interfaces and addresses that the host should have according to `state`, and the kernel's current nftables generation
+    /// number.
     pub(crate) fn capture(state: &State, linux: &mut Linux) -> Self {
         let socket = linux.netlink_socket(&NetnsId::Host, Protocol::Netfilter).ok();
         let routed_networks =
@@ -49,7 +52,8 @@ impl HostFingerprint {
         are_links_up(&self.links) && self.addresses.iter().all(is_local_address)
     }
 
-    /// Drops the links and addresses that are missing, so that unrepairable damage does not slow down every command.
+    /// Removes from the fingerprint the interfaces that are not up and the addresses that the host does not have. Otherwise a fault that
+    /// cannot be repaired would trigger a slow repair attempt on every command.
     pub(crate) fn retain_existing_entries(mut self) -> Self {
         self.links.retain(|link| are_links_up(std::slice::from_ref(link)));
         self.addresses.retain(is_local_address);
@@ -66,9 +70,9 @@ impl HostFingerprint {
 }
 
 /// The host ends of containers' veth pairs on the host's bridges.
-pub(crate) fn bridge_port_names(state: &State) -> Vec<String> {
+pub(crate) fn bridge_port_names(network_state: &State) -> Vec<String> {
     let mut ports = Vec::new();
-    for record in state.sandbox_records() {
+    for record in network_state.sandbox_records() {
         let bridged_endpoints = record.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
         ports.extend(
             bridged_endpoints

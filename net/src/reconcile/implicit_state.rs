@@ -1,7 +1,8 @@
 //! Restores implicit kernel state that is in no plan but that other programs can remove: subnet routes, the forwarding
 //! state of bridge ports, and MAC learning.
 //!
-//! Runs during full scans. Containers' namespaces are not touched.
+//! These repairs run whenever the kernel's whole network state is compared with the desired state. They do not modify containers' network
+//! namespaces.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,8 @@ use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
 use crate::reconcile::linux::Linux;
 use crate::reconcile::observe;
 
-/// The operations that restore the implicit state in one namespace, given its `observed_state` state and the `desired` plan.
+/// Returns the operations that restore state in `netns` that the kernel normally creates by itself, such as subnet routes and the
+/// forwarding state of bridge ports. That state is derived from `observed_state` and `desired`.
 pub(crate) fn plan_implicit_state_repairs(
     linux: &mut Linux,
     netns: &NetnsId,
@@ -30,7 +32,9 @@ pub(crate) fn plan_implicit_state_repairs(
     for (name, port) in observed_state.links.iter().filter(|(_, link)| link.shut) {
         // A bridge that is down blocks all its ports, and a newly attached port is unblocked anyway.
         let bridge = port.master.as_ref().and_then(|bridge| observed_state.links.get(bridge));
-        if bridge.is_some_and(|it| it.up) && planned_state.links.get(name).is_some_and(|it| it.master == port.master) {
+        if bridge.is_some_and(|link_state| link_state.up)
+            && planned_state.links.get(name).is_some_and(|link_state| link_state.master == port.master)
+        {
             ops.push(Op::OpenPort { netns: netns.clone(), link: name.clone() });
         }
     }

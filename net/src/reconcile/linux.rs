@@ -174,13 +174,13 @@ impl Linux {
     }
 
     fn link_index(&mut self, netns: &NetnsId, name: &str) -> Result<Option<u32>> {
-        let key = (netns.clone(), name.to_owned());
-        if let Some(index) = self.indices.get(&key) {
+        let cache_key = (netns.clone(), name.to_owned());
+        if let Some(index) = self.indices.get(&cache_key) {
             return Ok(Some(*index));
         }
         let link = route::get_link_by_name(self.route_socket(netns)?, name);
         let link = link.map_err(|source| Error::Observe { what: "links", place: netns.to_string(), source })?;
-        Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(key, *index)))
+        Ok(link.map(|link| link.index).inspect(|index| _ = self.indices.insert(cache_key, *index)))
     }
 
     /// Replaces the link index cache; other links are looked up on demand.
@@ -230,7 +230,7 @@ impl Linux {
                     Err(source) if is_link_kind_unsupported(&source) => {
                         Err(Error::NoSuchLinks { kind: "8021q", source })
                     }
-                    result => result.map_err(kernel_error),
+                    create_result => create_result.map_err(kernel_error),
                 }
             }
             LinkKind::Shared(parent) => {
@@ -257,7 +257,7 @@ impl Linux {
                         Err(Error::VxlanIdentifierTaken { vni: *vni, owner: vni_owner, source })
                     }
                     Ok(()) if self.paths.bad_checksums_marker().exists() => self.disable_checksum_offload(netns, name),
-                    result => result,
+                    create_result => create_result,
                 }
             }
             LinkKind::Loopback | LinkKind::Veth { peer: None, .. } | LinkKind::Other => Ok(()),
@@ -272,11 +272,13 @@ impl Linux {
         name: &str,
         link: &Link,
         link_kind: &'static str,
-        new: &NewLink<'_>,
+        link_spec: &NewLink<'_>,
     ) -> Result<()> {
         let temporary_name = names::outer_veth_name(&netns.to_string(), name);
         let mac = link.mac.map(|mac| mac.0);
-        if let Err(source) = route::add_link(self.route_socket(&NetnsId::Host)?, &temporary_name, mac, link.mtu, new) {
+        if let Err(source) =
+            route::add_link(self.route_socket(&NetnsId::Host)?, &temporary_name, mac, link.mtu, link_spec)
+        {
             return Err(match is_link_kind_unsupported(&source) {
                 true => Error::NoSuchLinks { kind: link_kind, source },
                 false => Error::Kernel { operation: format!("add link {name}"), place: netns.to_string(), source },
@@ -424,7 +426,7 @@ fn is_nftables_feature_missing(failure: &io::Error) -> bool {
 fn ignore_missing(removal_result: Result<()>) -> Result<()> {
     match removal_result {
         Err(Error::Kernel { source, .. }) if is_missing_object_error(&source) => Ok(()),
-        outcome => outcome,
+        other_result => other_result,
     }
 }
 
@@ -440,7 +442,8 @@ impl Kernel for Linux {
     fn execute(&mut self, op: &Op) -> Result<()> {
         let outcome = self.execute_op(op);
         if matches!(op, Op::AddLink { .. } | Op::RemoveLink { .. } | Op::RemoveNamespace { .. }) {
-            // Adding or removing one link may add or remove other links too.
+            // Clear the whole interface index cache, because adding or removing one interface can also add or remove others, such as its
+            // veth peer.
             self.indices.clear();
         }
         outcome
@@ -473,7 +476,7 @@ impl Linux {
                 }) {
                     // A dump may miss an existing address if addresses change while it runs.
                     Err(Error::Kernel { source, .. }) if errno(&source) == Some(nix::libc::EEXIST) => Ok(()),
-                    result => result,
+                    op_result => op_result,
                 }
             }
             Op::RemoveAddress { netns, link, address } => ignore_missing(self.run_link_operation(
@@ -562,11 +565,11 @@ impl Linux {
         let Err(refused) = table::replace(socket, ruleset) else { return Ok(()) };
         // A marker file records the feature that this kernel lacks, so that later plans omit it.
         let is_unsupported = is_nftables_feature_missing(&refused.source);
-        let has_others =
+        let applies_without_timeouts =
             || !ruleset.idle_timeouts().is_empty() && table::replace(socket, &ruleset.without_idle_timeouts()).is_ok();
         let (missing_feature, marker_path) = match ruleset.layer {
             Layer::Frames if is_unsupported => ("rules for bridges", self.paths.no_bridge_rules_marker()),
-            Layer::Packets(_) if is_unsupported && has_others() => {
+            Layer::Packets(_) if is_unsupported && applies_without_timeouts() => {
                 ("time-outs of services", self.paths.no_service_timeouts_marker())
             }
             _ => return Err(table_error(netns, refused)),
@@ -647,30 +650,30 @@ impl Linux {
             Op::AddService { netns, mark } => self.run_ipvs_operation(
                 netns,
                 || format!("add virtual service {mark:#x}"),
-                |socket, family| {
-                    ipvs::add_service(socket, family, *mark)?;
-                    ipvs::extend_tcp_idle_timeout(socket, family)
+                |ipvs_socket, family| {
+                    ipvs::add_service(ipvs_socket, family, *mark)?;
+                    ipvs::extend_tcp_idle_timeout(ipvs_socket, family)
                 },
             ),
             Op::SetBalance { netns, mark, balance } => self.run_ipvs_operation(
                 netns,
                 || format!("set the scheduler of virtual service {mark:#x}"),
-                |socket, family| ipvs::set_balancing_method(socket, family, *mark, *balance),
+                |ipvs_socket, family| ipvs::set_balancing_method(ipvs_socket, family, *mark, *balance),
             ),
             Op::RemoveService { netns, mark } => self.run_ipvs_operation(
                 netns,
                 || format!("remove virtual service {mark:#x}"),
-                |socket, family| ipvs::remove_service(socket, family, *mark),
+                |ipvs_socket, family| ipvs::remove_service(ipvs_socket, family, *mark),
             ),
             Op::SetBackend { netns, mark, backend, weight } => self.run_ipvs_operation(
                 netns,
                 || format!("set backend {backend} of {mark:#x}"),
-                |socket, family| ipvs::set_backend_weight(socket, family, *mark, *backend, *weight),
+                |ipvs_socket, family| ipvs::set_backend_weight(ipvs_socket, family, *mark, *backend, *weight),
             ),
             Op::RemoveBackend { netns, mark, backend } => self.run_ipvs_operation(
                 netns,
                 || format!("remove backend {backend} of {mark:#x}"),
-                |socket, family| ipvs::remove_backend(socket, family, *mark, *backend),
+                |ipvs_socket, family| ipvs::remove_backend(ipvs_socket, family, *mark, *backend),
             ),
             _ => Ok(()),
         }

@@ -36,27 +36,29 @@ pub(crate) fn raise_table_limits() {
     }
 }
 
-/// Announces the addresses of bridge endpoints that the container did not have `previous_record`: their announcement at link-up
-/// was lost, as the ports did not forward yet. Overlay endpoints do not announce, so the learned bridge entry for the
-/// address is removed instead.
+/// Announces (by gratuitous ARP or unsolicited NA) the addresses of the container's bridge endpoints that are not in `previous_record`. The
+/// announcement sent at link-up was lost, because the bridge port was not forwarding yet. Overlay endpoints send no announcements, so their
+/// learned bridge FDB entry is deleted instead.
 pub(crate) fn announce_new_addresses(
     state: &State,
     record: &SandboxRecord,
     previous_record: Option<&SandboxRecord>,
     linux: &mut Linux,
 ) {
-    let is_new = |endpoint: &Endpoint| {
-        previous_record.is_none_or(|previous_record| !previous_record.sandbox.endpoints.contains(endpoint))
+    let is_new_endpoint = |container_endpoint: &Endpoint| {
+        previous_record.is_none_or(|previous_record| !previous_record.sandbox.endpoints.contains(container_endpoint))
     };
-    for endpoint in record.sandbox.endpoints.iter().filter(|endpoint| is_new(endpoint)) {
-        let result = match endpoint.overlay {
-            true => delete_learned_fdb_entry(state, endpoint, linux),
-            false if endpoint.is_bridged() && plan::should_announce_addresses(state, endpoint) => {
-                announce_endpoint(record, endpoint, linux)
+    for container_endpoint in
+        record.sandbox.endpoints.iter().filter(|container_endpoint| is_new_endpoint(container_endpoint))
+    {
+        let announce_result = match container_endpoint.overlay {
+            true => delete_learned_fdb_entry(state, container_endpoint, linux),
+            false if container_endpoint.is_bridged() && plan::should_announce_addresses(state, container_endpoint) => {
+                announce_endpoint(record, container_endpoint, linux)
             }
             false => Ok(()),
         };
-        if let Err(failure) = result {
+        if let Err(failure) = announce_result {
             tracing::debug!(%failure, "cannot announce an address; neighbours will resolve it again later");
         }
     }
@@ -136,10 +138,11 @@ pub(crate) fn flush_stale_neighbours(paths: &NetPaths, removal_ops: &[Vec<Op>]) 
 
 /// The neighbour table sysctls that are too low, with their minimum values.
 pub(crate) fn find_low_table_limits(read_sysctl: impl Fn(&str) -> Option<String>) -> Vec<(String, u32)> {
-    let limits = ["ipv4", "ipv6"]
+    let limits_per_family = ["ipv4", "ipv6"]
         .into_iter()
         .flat_map(|family| NEIGHBOUR_TABLE_LIMITS.map(|(name, minimum)| (family, name, minimum)));
-    let sysctl_minimums = limits.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
+    let sysctl_minimums =
+        limits_per_family.map(|(family, name, minimum)| (format!("net/{family}/neigh/default/{name}"), minimum));
     let is_too_low = |(path, minimum): &(String, u32)| {
         read_sysctl(path).and_then(|text| text.trim().parse::<u32>().ok()).is_some_and(|current| current < *minimum)
     };

@@ -1,8 +1,8 @@
 //! Reads the kernel's current network state (links, addresses, routes, firewall) into the plan's types, for diffing
 //! against the desired plan.
 //!
-//! Runs before every change. Reads only what the scope covers, and only the sysctls that the plan sets. Invariant:
-//! observing changes nothing.
+//! The kernel's state is read before every network change. Only the namespaces and links listed in the `Scope` are read, and only the
+//! sysctls that the desired `Plan` sets. Invariant: this module never modifies the kernel's state.
 
 use crate::kernel::host_links::as_ipv4_net;
 use crate::kernel::host_links::find_host_link;
@@ -58,13 +58,14 @@ pub fn is_physical_link(link: &str) -> bool {
     find_host_link(link).ok().flatten().is_some_and(|link| link.kind.is_empty() && link.name != "lo")
 }
 
-/// Observes the state within the scope. For namespaces that only the node uses, `cached` is trusted, since they may have
-/// thousands of entries. Their links are still read, because containers come and go.
+/// Reads the kernel's network state for the namespaces and links in `scope`. Overlay and load balancer namespaces can have thousands of
+/// entries, so their state is taken from `cached_state` if available. Their interfaces are always read, because connecting or disconnecting
+/// a container changes them.
 pub(crate) fn observe_kernel_state(
     linux: &mut Linux,
     scope: &Scope,
     desired_plan: &Plan,
-    mut cached: Plan,
+    mut cached_state: Plan,
 ) -> Result<Plan> {
     let mut observed_plan = Plan::default();
     let mut link_indices = BTreeMap::new();
@@ -78,17 +79,17 @@ pub(crate) fn observe_kernel_state(
         if planned_state.is_some_and(|planned_state| planned_state.ipsec.is_some()) {
             netns_state.ipsec = observe_ipsec(linux, netns)?;
         }
-        match cached.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
-            Some(cached) => {
+        match cached_state.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
+            Some(cached_state) => {
                 observe_routes(linux, netns, netns_scope, planned_state, &mut netns_state)?;
-                reuse_known_state(cached, &mut netns_state);
+                reuse_known_state(cached_state, &mut netns_state);
             }
             None if planned_state.is_some() || *netns_scope == NetnsScope::Whole => {
                 observe_namespace_state(linux, netns, netns_scope, planned_state, &mut netns_state)?
             }
             None => {}
         }
-        // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached`.
+        // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached_state`.
         if planned_state.is_some_and(|planned_state| planned_state.guard.is_some())
             || matches!(netns_scope, NetnsScope::Links { firewall: true, .. })
         {
@@ -99,7 +100,7 @@ pub(crate) fn observe_kernel_state(
     match_veth_peers(&mut observed_plan, desired_plan, &link_indices);
     linux.cache_link_indices(link_indices.into_iter().map(|(link, (index, _))| (link, index)));
     for (netns, netns_state) in &mut observed_plan.namespaces {
-        keep_known_veth_peers(cached.namespaces.get(netns), netns_state);
+        keep_known_veth_peers(cached_state.namespaces.get(netns), netns_state);
     }
     Ok(observed_plan)
 }
@@ -120,7 +121,8 @@ fn reuse_known_state(cached: &mut NetnsState, netns_state: &mut NetnsState) {
     netns_state.sysctls = take(&mut cached.sysctls);
 }
 
-/// Keeps the known pairing of veths whose other end was not observed.
+/// Copies a veth interface's peer from `cached` into `netns_state` if the peer is unknown because the other end was not read from the
+/// kernel.
 pub(crate) fn keep_known_veth_peers(cached: Option<&NetnsState>, netns_state: &mut NetnsState) {
     for (name, link) in &mut netns_state.links {
         let cached = cached.and_then(|cached| cached.links.get(name)).map(|cached| &cached.kind);
@@ -148,9 +150,9 @@ fn observe_links(
     let socket = linux.route_socket(netns)?;
     let kernel_links = match netns_scope {
         NetnsScope::Whole => route::list_links(socket).map_err(observe_error("links", netns))?,
-        NetnsScope::Links { names, .. } | NetnsScope::Sandbox { names, .. } => {
+        NetnsScope::Links { names: scoped_link_names, .. } | NetnsScope::Sandbox { names: scoped_link_names, .. } => {
             let mut kernel_links = Vec::new();
-            for name in names {
+            for name in scoped_link_names {
                 kernel_links.extend(route::get_link_by_name(socket, name).map_err(observe_error("links", netns))?);
             }
             kernel_links
@@ -188,7 +190,7 @@ fn observe_links(
                 let is_same_family = |planned: IpAddr| planned.is_ipv4() == entry.1.addr().is_ipv4();
                 desired
                     .into_iter()
-                    .flat_map(|it| &it.addresses)
+                    .flat_map(|planned_netns| &planned_netns.addresses)
                     .any(|(device, planned_address)| *device == entry.0 && is_same_family(planned_address.addr()))
             }
         };
@@ -208,13 +210,13 @@ fn address_families_to_observe(mut planned_addresses: impl Iterator<Item = IpAdd
 
 /// The names of these links' parent links on the host, by index.
 fn parent_link_names(linux: &mut Linux, links: &[KernelLink]) -> io::Result<BTreeMap<u32, String>> {
-    let mut names = BTreeMap::new();
+    let mut names_by_index = BTreeMap::new();
     for index in links.iter().filter(|link| link.sharing.is_some() || link.vlan.is_some()).filter_map(|link| link.peer)
     {
         let socket = linux.route_socket(&NetnsId::Host).map_err(io::Error::other)?;
-        names.extend(route::link_by_index(socket, index)?.map(|parent| (index, parent.name)));
+        names_by_index.extend(route::link_by_index(socket, index)?.map(|parent| (index, parent.name)));
     }
-    Ok(names)
+    Ok(names_by_index)
 }
 
 fn link_kind(link: &KernelLink, parent_names: &BTreeMap<u32, String>) -> LinkKind {
@@ -272,7 +274,8 @@ fn observe_namespace_state(
     if !matches!(netns_scope, NetnsScope::Links { firewall: false, .. }) {
         netns_state.firewall = observe_firewall(linux, netns, Family::Ipv4.into(), desired)?;
     }
-    // Except on the host, a namespace keeps its IPv6 table for as long as it exists.
+    // Read the IPv6 nftables table only if IPv6 rules are desired or the scope explicitly includes the firewall. Only the host can have a
+    // leftover table to remove, because other namespaces keep theirs for their whole lifetime.
     let has_ipv6_rules = desired.is_some_and(|desired| desired.firewall_ipv6.is_some());
     if has_ipv6_rules || matches!(netns_scope, NetnsScope::Links { firewall: true, .. }) {
         netns_state.firewall_ipv6 = observe_firewall(linux, netns, Family::Ipv6.into(), desired)?;
@@ -290,8 +293,8 @@ fn observe_namespace_state(
     Ok(())
 }
 
-/// Whether to read IPVS services. Attaching a container to the mesh observes only links: that plan has no virtual
-/// services, so it would remove any that were observed.
+/// Whether to read the IPVS services of `netns`, which is done only when a whole load balancer namespace is scanned. The partial plan that
+/// attaches a container to the routing mesh contains no IPVS services. Comparing it with the existing services would delete them.
 fn should_observe_ipvs(netns: &NetnsId, netns_scope: &NetnsScope) -> bool {
     let is_balancer = |name: &str| name == names::INGRESS_SANDBOX || name.starts_with(names::BALANCER_PREFIX);
     *netns_scope == NetnsScope::Whole && matches!(netns, NetnsId::Named(name) if is_balancer(name))
@@ -305,26 +308,32 @@ fn observe_routes(
     netns_state: &mut NetnsState,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
-    let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
-    let mut observed = Vec::new();
-    for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
-        observed.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
+    let planned_routes = || desired.into_iter().flat_map(|desired| &desired.routes);
+    let mut observed_routes = Vec::new();
+    for family in address_families_to_observe(planned_routes().map(|route| route.destination.addr())) {
+        observed_routes.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
     }
-    observed.retain(|observed| !observed.by_kernel && observed.link != 0);
+    observed_routes.retain(|observed_routes| !observed_routes.by_kernel && observed_routes.link != 0);
     // Fetch only the links that routes use: there may be a bridge port for each container, and no route uses those.
     let mut links = Vec::new();
-    for index in observed.iter().map(|observed| observed.link).collect::<BTreeSet<u32>>() {
+    for index in observed_routes.iter().map(|observed_routes| observed_routes.link).collect::<BTreeSet<u32>>() {
         links.extend(route::link_by_index(socket, index).map_err(observe_error("links", netns))?);
     }
-    for observed in observed {
-        let Some(link) = links.iter().find(|link| link.index == observed.link) else { continue };
-        let route = Route { destination: observed.destination, gateway: observed.gateway, link: link.name.clone() };
+    for observed_routes in observed_routes {
+        let Some(link) = links.iter().find(|link| link.index == observed_routes.link) else { continue };
+        let route = Route {
+            destination: observed_routes.destination,
+            gateway: observed_routes.gateway,
+            link: link.name.clone(),
+        };
         let is_managed = match netns_scope {
             NetnsScope::Whole => true,
-            NetnsScope::Sandbox { .. } if observed.destination.prefix_len() == 0 => {
+            NetnsScope::Sandbox { .. } if observed_routes.destination.prefix_len() == 0 => {
                 netns_state.links.contains_key(&link.name)
             }
-            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
+            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => {
+                planned_routes().any(|planned_routes| *planned_routes == route)
+            }
         };
         if is_managed {
             netns_state.routes.insert(route);
@@ -440,14 +449,14 @@ fn observe_ipsec(linux: &mut Linux, netns: &NetnsId) -> Result<Option<IpsecState
 fn observe_sysctls(
     linux: &Linux,
     netns: &NetnsId,
-    desired: &BTreeMap<String, String>,
+    desired_sysctls: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>> {
     linux.run_in_namespace(netns, || {
         let (settings, mut values) = (Settings::default(), BTreeMap::new());
-        for (name, value) in desired {
+        for (name, value) in desired_sysctls {
             match settings.read(name) {
-                Ok(text) => {
-                    let fields: Vec<&str> = text.split_whitespace().collect();
+                Ok(sysctl_value) => {
+                    let fields: Vec<&str> = sysctl_value.split_whitespace().collect();
                     values.insert(name.clone(), fields.join(" "));
                 }
                 // Treat an optional sysctl that this kernel lacks as set.
@@ -492,7 +501,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipvs_is_observed_only_in_full_scans_of_balancer_namespaces() {
+    fn should_observe_ipvs_is_true_only_when_scanning_whole_load_balancer_netns() {
         let mesh = NetnsId::Named(names::INGRESS_SANDBOX.to_owned());
         let port = NetnsScope::Links { names: BTreeSet::from(["skv0".to_owned()]), firewall: false };
         assert!(should_observe_ipvs(&mesh, &NetnsScope::Whole) && !should_observe_ipvs(&mesh, &port));

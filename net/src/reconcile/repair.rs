@@ -1,8 +1,9 @@
 //! Repairs the links and rules of running containers after external changes. Without an agent, the next command has to
 //! do it.
 //!
-//! Called by `connect` when it plans the shared rules in full, which checks the links, and by `cli/engine` for every
-//! command, which checks [`HostFingerprint`]. Invariant: a failed repair does not fail the requested operation.
+//! Repairs are triggered in two ways. `connect` checks the host's interfaces whenever it recomputes all shared firewall rules, and
+//! `cli/engine` checks the [`HostFingerprint`] on every command. Invariant: a failed repair never fails the operation that the user
+//! requested.
 
 use skep_common::error::chain_of;
 use skep_common::files::load;
@@ -77,36 +78,39 @@ impl Net {
         })
     }
 
-    /// Whether the rules are missing (some containers need none), or the host differs from the saved fingerprint.
+    /// A cheap test for whether container networking may need repair. Returns true if skep's nftables rules are missing, or if the host no
+    /// longer matches the saved `HostFingerprint`. Missing rules can be a false alarm, because some containers need none.
     fn host_network_may_be_damaged(&self) -> bool {
         let Ok(socket) = NetlinkSocket::open(Protocol::Netfilter) else { return false };
         let has_changed = |saved_fingerprint: HostFingerprint| {
             saved_fingerprint.generation != table::read_ruleset_generation(&socket)
                 || !saved_fingerprint.links_and_addresses_exist()
         };
-        // A flushed nftables table still exists, so check the guard chain instead: it is short, and never empty while a bridge is in use.
+        // Detect flushed firewall rules by checking whether the `GUARD` chain is empty, because a flushed nftables table still exists. That
+        // chain is quick to read, and always has rules while a bridge is in use.
         table::chain_has_rules(&socket, Layer::default(), plan::GUARD).is_ok_and(|has_rules| !has_rules)
             || !self.paths.node_intent_file().exists()
                 && load::<HostFingerprint>(&self.paths.fingerprint_file()).ok().flatten().is_some_and(has_changed)
     }
 
     fn restore_rules_in_current_netns(&self) -> Result<()> {
-        // Skip the repair if the lock is held, because its holder may be about to create or remove the rules.
+        // Skip the repair if another process holds the network state lock, because that process may be about to create or remove the
+        // firewall rules.
         let Some(lock) = self.paths.try_acquire_lock()? else { return Ok(()) };
-        let state = self.load_state()?;
-        let bridges = plan::bridges_in_use(&state);
-        if bridges.is_empty() || !is_in_bridge_namespace(&state, &bridges) {
+        let network_state = self.load_state()?;
+        let bridges = plan::bridges_in_use(&network_state);
+        if bridges.is_empty() || !is_in_bridge_namespace(&network_state, &bridges) {
             return Ok(());
         }
         let mut kernel = Linux::new(&self.paths);
-        let mut current_fingerprint = HostFingerprint::capture(&state, &mut kernel);
-        if current_fingerprint.links_and_addresses_exist() && self.host_rules_match_plan(&state, &mut kernel)? {
-            self.allow_bridge_forwarding(&state, &mut kernel);
+        let mut current_fingerprint = HostFingerprint::capture(&network_state, &mut kernel);
+        if current_fingerprint.links_and_addresses_exist() && self.host_rules_match_plan(&network_state, &mut kernel)? {
+            self.allow_bridge_forwarding(&network_state, &mut kernel);
         } else {
-            self.repair_best_effort(&state, &mut ChangeTracker::default(), &mut kernel);
-            current_fingerprint = HostFingerprint::capture(&state, &mut kernel).retain_existing_entries();
+            self.repair_best_effort(&network_state, &mut ChangeTracker::default(), &mut kernel);
+            current_fingerprint = HostFingerprint::capture(&network_state, &mut kernel).retain_existing_entries();
         }
-        if state.node.is_none() {
+        if network_state.node.is_none() {
             current_fingerprint.save(&self.paths);
         }
         drop(lock);
@@ -116,22 +120,23 @@ impl Net {
 
     /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
     /// needs checking.
-    fn host_rules_match_plan(&self, state: &State, linux: &mut Linux) -> Result<bool> {
+    fn host_rules_match_plan(&self, state: &State, linux_kernel: &mut Linux) -> Result<bool> {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
-        let observed_plan = observe::observe_kernel_state(linux, &scope, &desired_plan, Plan::default())?;
+        let observed_plan = observe::observe_kernel_state(linux_kernel, &scope, &desired_plan, Plan::default())?;
         Ok(diff::diff(&observed_plan, &desired_plan).is_empty())
     }
 
-    /// Saves the host fingerprint. The caller holds the network state lock and has just applied the host's firewall rules.
+    /// Saves a `HostFingerprint`, with which later commands detect external changes to the host's networking. The caller must hold the
+    /// network state lock, and must have just applied the host's firewall rules.
     pub(crate) fn save_fingerprint(&self, state: &State, linux: &mut Linux) {
         if self.uplink.is_none() && state.node.is_none() {
             HostFingerprint::capture(state, linux).save(&self.paths);
         }
     }
 
-    /// Runs a repair if the host's links show that something is missing. `previous_plan` is what was observed before
-    /// `new_sandbox` was connected.
+    /// After connecting the container `new_sandbox`, repairs container networking if a host-side veth interface is not up or a bridge had
+    /// to be recreated. `previous_plan` is the kernel state observed before the container was connected.
     pub(crate) fn repair_after_connect(
         &self,
         state: &State,
@@ -146,9 +151,9 @@ impl Net {
         }
     }
 
-    fn repair_best_effort(&self, state: &State, tracker: &mut ChangeTracker, linux: &mut Linux) {
+    fn repair_best_effort(&self, network_state: &State, tracker: &mut ChangeTracker, linux: &mut Linux) {
         let mut report = NodeReport::default();
-        let repair_result = self.repair_kernel_state(state, false, tracker, linux, &mut report);
+        let repair_result = self.repair_kernel_state(network_state, false, tracker, linux, &mut report);
         let failures = report.failures.into_iter().map(|failure| failure.error).chain(repair_result.err());
         failures.for_each(|failure| tracing::warn!(%failure, "a container's network is damaged"));
     }
@@ -167,12 +172,12 @@ fn is_host_damaged(ops: &[Op]) -> bool {
     })
 }
 
-/// Whether this thread is in the network namespace that has the containers' `bridges`. A command may run in a different one. The bridges'
-/// ports are checked too, because they outlive the bridges.
-fn is_in_bridge_namespace(state: &State, bridges: &[String]) -> bool {
+/// Whether the current thread runs in the network namespace that contains the containers' `bridges`; a skep command may have been started
+/// in another one. Finding a container's host-side veth interface also counts, because those remain if a bridge is deleted.
+fn is_in_bridge_namespace(network_state: &State, bridges: &[String]) -> bool {
     let Ok(existing_links) = crate::kernel::host_links::host_link_names() else { return false };
     bridges.iter().all(|bridge| existing_links.contains(bridge))
-        || fingerprint::bridge_port_names(state).iter().any(|port| existing_links.contains(port))
+        || fingerprint::bridge_port_names(network_state).iter().any(|port| existing_links.contains(port))
 }
 
 /// Whether a bridge was created for `new_sandbox` although its network has other containers: their links then exist but

@@ -20,7 +20,8 @@ use crate::files;
 
 /// A state file with fewer entries than this gets no delta file and is always rewritten in full, which is cheap.
 const DELTA_ENTRIES_MIN: usize = 256;
-/// The base file is rewritten once more than one in this many entries has changed.
+/// Once more than `1 / DELTA_FRACTION_DIVISOR` of a state file's entries have changed, the whole file is rewritten instead of recording the
+/// changes in its delta file.
 const DELTA_FRACTION_DIVISOR: usize = 8;
 
 /// Distinguishes a file from earlier ones of the same name: replacing by rename changes the inode, and size and mtime
@@ -34,17 +35,23 @@ pub(crate) struct FileStamp {
 }
 
 impl FileStamp {
-    /// The stamp of the file at `path`; `None` if there is no such file.
+    /// Reads the inode number, size and modification time of the file at `path`. Returns `None` if the file does not exist.
     pub(crate) fn from_path(path: &Path) -> Option<Self> {
-        let file = std::fs::metadata(path).ok()?;
-        Some(Self { inode: file.ino(), size: file.size(), modified_s: file.mtime(), modified_ns: file.mtime_nsec() })
+        let file_metadata = std::fs::metadata(path).ok()?;
+        Some(Self {
+            inode: file_metadata.ino(),
+            size: file_metadata.size(),
+            modified_s: file_metadata.mtime(),
+            modified_ns: file_metadata.mtime_nsec(),
+        })
     }
 }
 
 /// An entry's new value; `None` if it was removed.
 pub(crate) type DeltaEntry<K, V> = (K, Option<V>);
 
-/// The changed entries of a file; `others` is for files with a second kind of entry.
+/// The entries of a state file that were added, changed or removed. `others` is used only by state files that hold a second collection,
+/// with different key and value types.
 #[derive(Debug, Clone)]
 pub(crate) struct Changes<K, V, L = (), W = ()> {
     pub(crate) entries: Vec<DeltaEntry<K, V>>,
@@ -66,7 +73,7 @@ struct DeltaFile<E, O> {
     others: Vec<O>,
 }
 
-/// The state of a file's single writer.
+/// Writes a state file and its delta file, and tracks the changes since the last full write. Each state file must have only one writer.
 #[derive(Debug)]
 pub(crate) struct DeltaWriter<K, V, L = (), W = ()> {
     stamp: Option<FileStamp>,
@@ -97,14 +104,15 @@ impl<K: Ord + Serialize, V: Serialize> SerializedEntries<K, V> {
 }
 
 impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWriter<K, V, L, W> {
-    /// Writes the full file.
+    /// Writes the complete `content` to the state file at `path`, and deletes its delta file, if any.
     ///
     /// # Errors
     /// The file cannot be written. Its previous content is then unchanged.
     pub(crate) fn write_full_file<T: Serialize>(path: &Path, content: &T) -> Result<Self> {
         let delta_file = delta_path(path);
         if delta_file.exists() {
-            // Rewrite even if the content is the same: readers of the delta must notice that it no longer applies.
+            // Rewrite the state file even if its content is unchanged. Its new inode and modification time show readers that the delta file
+            // they applied is obsolete.
             files::store_volatile(path, content)?;
             remove_replaced(&delta_file)?;
         } else {
@@ -117,7 +125,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         })
     }
 
-    /// Updates the file to `content`, which has `length` entries and differs from the current content by `changes`.
+    /// Updates the file to `content`, which has `total_entries` entries and differs from the current content by `changes`.
     ///
     /// # Errors
     /// The file cannot be written; it must then be written in full next time.
@@ -125,7 +133,7 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         &mut self,
         path: &Path,
         content: &T,
-        length: usize,
+        total_entries: usize,
         changes: impl Into<Changes<K, V, L, W>>,
     ) -> Result<()> {
         let Changes { entries, others: secondary_entries } = changes.into();
@@ -136,8 +144,8 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
             .serialize_and_insert(entries)
             .and(self.others.serialize_and_insert(secondary_entries))
             .map_err(FileError::context("write", path))?;
-        let is_delta_worthwhile = length >= DELTA_ENTRIES_MIN
-            && self.entries.0.len() + self.others.0.len() <= length / DELTA_FRACTION_DIVISOR;
+        let is_delta_worthwhile = total_entries >= DELTA_ENTRIES_MIN
+            && self.entries.0.len() + self.others.0.len() <= total_entries / DELTA_FRACTION_DIVISOR;
         let Some(base_stamp) = self.stamp.filter(|_| is_delta_worthwhile && self.is_file_unchanged(path)) else {
             return Self::write_full_file(path, content).map(|new_writer| *self = new_writer);
         };
@@ -151,18 +159,19 @@ impl<K: Ord + Serialize, V: Serialize, L: Ord + Serialize, W: Serialize> DeltaWr
         self.stamp.is_some() && self.stamp == FileStamp::from_path(path)
     }
 
-    /// Whether the base file is complete without a delta.
+    /// Whether no changes have been written to the delta file since the state file was last written in full.
     pub(crate) fn has_no_delta(&self) -> bool {
         self.entries.0.is_empty() && self.others.0.is_empty()
     }
 }
 
-/// The path of a file's delta.
+/// Returns the path of the delta file that holds the incremental changes to the state file at `path`.
 pub(crate) fn delta_path(path: &Path) -> PathBuf {
     path.with_extension("amended")
 }
 
-/// Reads the delta of the file at `path`, which had this stamp before it was read.
+/// Reads the incremental changes to the state file at `path` from its delta file. `stamp` identifies the version of the state file that the
+/// caller read, and must have been taken before that read.
 ///
 /// # Errors
 /// The delta file cannot be read.
@@ -173,7 +182,8 @@ where
     read_delta::<K, V, (), ()>(path, stamp).map(|changes| changes.entries)
 }
 
-/// Like `read_delta_entries`, for a file with two kinds of entries.
+/// Reads the incremental changes to a state file like `read_delta_entries`, for a file that holds two collections with different key and
+/// value types.
 ///
 /// # Errors
 /// The delta file cannot be read.
@@ -184,9 +194,9 @@ where
 {
     let delta_file: Option<DeltaFile<_, _>> = load(&delta_path(path))?;
     let delta_file = delta_file.filter(|delta_file| Some(delta_file.amends) == stamp);
-    let (entries, secondary_entries) =
+    let (primary_entries, secondary_entries) =
         delta_file.map(|delta_file| (delta_file.entries, delta_file.others)).unwrap_or_default();
-    Ok(Changes { entries, others: secondary_entries })
+    Ok(Changes { entries: primary_entries, others: secondary_entries })
 }
 
 /// Removes a file and its delta file.
@@ -208,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn small_changes_go_to_delta_file_and_large_ones_rewrite_full_file() {
+    fn delta_writer_stores_few_changes_separately_and_rewrites_state_file_for_many() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
         let mut file = DeltaWriter::write_full_file(&path, &"first").unwrap();
@@ -228,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_delta_file_is_not_applied_to_rewritten_file() {
+    fn leftover_incremental_changes_are_ignored_after_state_file_is_rewritten() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("large.json");
         let mut file = DeltaWriter::write_full_file(&path, &"same").unwrap();

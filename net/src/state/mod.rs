@@ -1,7 +1,7 @@
 //! The network state stored on disk: networks, connected sandboxes and the node's intent.
 //!
-//! Read by every call of [`crate::Net`] under its lock, except those that only concern or remove a single container;
-//! plan reads nothing else. Each record has one writer: the call that holds the lock.
+//! Each [`crate::Net`] method loads this state while holding the network lock, except methods that only affect or remove a single
+//! container. The state is the only input for planning the kernel's network configuration. Only the holder of the lock writes the records.
 
 pub(crate) mod delta_file;
 pub(crate) mod options;
@@ -40,12 +40,12 @@ pub(crate) struct SandboxRecord {
     /// Whether the sandbox is closed: it still holds its published ports, but new connections are not forwarded to it.
     #[serde(default)]
     pub(crate) closed: bool,
-    /// The sandbox has had no network or port since it was first connected, so it has no state outside its namespace,
-    /// even if a process was killed.
+    /// True if the container has never had a network or a published port. It then has no kernel state to clean up outside its own network
+    /// namespace, even if a skep process was killed midway.
     #[serde(default)]
     pub(crate) alone: bool,
-    /// The sandbox was connected only once, so this record covers all of its kernel state, even if a process was
-    /// killed.
+    /// True if `Net::connect` has been called only once for this container. No earlier configuration can then be left in the kernel, even
+    /// if a skep process was killed midway, so this record describes everything to clean up.
     #[serde(default)]
     pub(crate) first: bool,
     #[serde(default)]
@@ -108,7 +108,7 @@ impl NodeRecord {
         self.without_members() == other.without_members()
     }
 
-    /// A copy of the node record without its endpoints and services.
+    /// Returns a copy of this node's swarm network configuration without the overlay endpoints, the services and their firewall marks.
     pub(crate) fn without_members(&self) -> Self {
         Self {
             intent: self.intent.without_endpoints_and_services(),
@@ -171,8 +171,9 @@ pub(crate) fn mark_key(service: &ServiceIntent) -> String {
 /// Assigns firewall marks to an intent's services. Services that were already in `previous_record` keep their marks, and new ones get the
 /// lowest free mark.
 pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, services: &KeyedSet<ServiceIntent>) -> Marks {
-    let (mut firewall_marks, previous_services) =
-        previous_record.map(|it| (it.marks.clone(), it.intent.services.clone())).unwrap_or_default();
+    let (mut firewall_marks, previous_services) = previous_record
+        .map(|old_record| (old_record.marks.clone(), old_record.intent.services.clone()))
+        .unwrap_or_default();
     let mut new_keys = BTreeSet::new();
     for difference in services.diff_against(&previous_services) {
         match difference {
@@ -183,13 +184,14 @@ pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, service
     }
     if !new_keys.is_empty() {
         // A range as large as the existing and new firewall marks together always has enough free marks.
-        let mut is_free = vec![true; firewall_marks.len() + new_keys.len()];
+        let mut is_mark_free = vec![true; firewall_marks.len() + new_keys.len()];
         for mark in firewall_marks.values() {
-            if let Some(is_free) = is_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
-                *is_free = false;
+            if let Some(is_mark_free) = is_mark_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
+                *is_mark_free = false;
             }
         }
-        let free_marks = (FIRST_MARK..).zip(is_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
+        let free_marks =
+            (FIRST_MARK..).zip(is_mark_free).filter_map(|(mark, is_mark_free)| is_mark_free.then_some(mark));
         firewall_marks.extend(new_keys.into_iter().zip(free_marks));
     }
     firewall_marks
@@ -273,12 +275,14 @@ pub(crate) struct State {
     pub(crate) egress_mtu: Option<u32>,
     /// Ports are published on the real host, not in this network namespace, and were already checked there.
     pub(crate) ports_elsewhere: bool,
-    /// No records were read: this state is for a container without networks or ports, and omits all others.
+    /// True if this is a partial state, built for one container that has no networks or published ports. The records of networks and other
+    /// containers were not loaded.
     pub(crate) alone: bool,
 }
 
 impl State {
-    /// Builds the state from the loaded records, without the node's record.
+    /// Builds the network state from the given local networks and container sandboxes. The swarm node's configuration (`node`) is left
+    /// unset.
     pub(crate) fn new(paths: &NetPaths, networks: Vec<NetworkDefinition>, sandboxes: &[Arc<SandboxRecord>]) -> Self {
         Self {
             kernel: Kernel::detect(paths, &networks),
@@ -301,8 +305,9 @@ impl State {
         self.sandboxes.values().map(Arc::as_ref)
     }
 
-    /// Whether no container has the shim of an old release. Such a shim reads services only from the node's full record, and would close
-    /// the ports of services that it misses. Those releases never mark a sandbox as connected only once.
+    /// Whether it is certain that no container runs a shim from an older skep version. An old shim reads services only from the node's full
+    /// state file, not its delta file, and would close the ports of the services that it misses. Old versions are recognized because they
+    /// never set `SandboxRecord::first`.
     pub(crate) fn has_no_old_shim(&self) -> bool {
         self.sandbox_records().all(|record| record.first || record.alone)
     }

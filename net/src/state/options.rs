@@ -1,7 +1,7 @@
 //! Parses and validates Docker's `com.docker.network.…` driver options for local bridge networks.
 //!
-//! The store, plan and resolve read them from the definition, which stores them verbatim. Invariant: no option is
-//! ignored, since it may be meant to block traffic. Unsupported options are rejected when the network is created.
+//! `NetworkDefinition` stores the driver options verbatim, and they are parsed wherever they are used. Unsupported options are rejected
+//! when the network is created. An option is never silently ignored, because the user may rely on it to block traffic.
 
 use crate::model::names::LINK_NAME_MAX;
 use crate::model::names::MTU;
@@ -86,7 +86,7 @@ impl NetworkDefinition {
         self.parse_driver_option(option, |value| value.parse().ok())
     }
 
-    /// The links from which published ports are reached at the containers' own addresses.
+    /// Returns the host interfaces from which clients may connect to published ports directly at the containers' IP addresses.
     pub(crate) fn trusted_links(&self) -> impl Iterator<Item = &str> {
         self.options.get(TRUSTED).into_iter().flat_map(|links| links.split(':'))
     }
@@ -119,7 +119,7 @@ fn invalid_option(spec: &NetworkSpec, reason: String) -> Error {
 
 /// Why a Docker driver option is invalid, if it is.
 fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Option<&'static str> {
-    let (is_valid, reason) = match option {
+    let (is_value_valid, reason) = match option {
         // The MTU and bridge name options are validated where they are used.
         MTU | BRIDGE_NAME => return None,
         ICC | MASQUERADE | INHIBIT => (parse_bool(value).is_some(), "is neither true nor false"),
@@ -155,7 +155,7 @@ fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Opt
         }
         _ => false,
     };
-    match is_valid {
+    match is_value_valid {
         false => Some(reason),
         true => (needs_machine && lacks_network_admin_rights())
             .then_some("needs access to the host's interfaces: run skep as root"),

@@ -124,7 +124,7 @@ impl NetworkStore {
         }
         let _lock = self.lock()?;
         let existing_networks = self.load_and_create_predefined()?;
-        let definition = match names::canonical_network_name(&spec.name) {
+        let network_definition = match names::canonical_network_name(&spec.name) {
             // Users create the gateway bridge themselves to choose its subnet.
             names::GATEWAY_BRIDGE => build_definition(
                 &gateway_bridge_spec(spec),
@@ -134,12 +134,12 @@ impl NetworkStore {
             )?,
             _ => build_definition(spec, None, &existing_networks, &self.pools)?,
         };
-        if definition.name == names::GATEWAY_BRIDGE && definition.ipv6_only {
+        if network_definition.name == names::GATEWAY_BRIDGE && network_definition.ipv6_only {
             let reason = "overlay networks use it for outbound IPv4 traffic: leave out --ipv4=false".to_owned();
-            return Err(Error::InvalidOption { network: definition.name, reason });
+            return Err(Error::InvalidOption { network: network_definition.name, reason });
         }
-        self.write_definition(&definition)?;
-        Ok(definition)
+        self.write_definition(&network_definition)?;
+        Ok(network_definition)
     }
 
     /// Replaces the default bridge's settings with those of `spec`, keeping its id. `clear_old_bridge` is called after they are
@@ -267,12 +267,12 @@ fn find_network(networks: Vec<NetworkDefinition>, name: &str) -> Result<NetworkD
 /// The network's parent interface on the host, if it has one.
 fn resolve_parent_link(spec: &NetworkSpec) -> Result<Option<Parent>> {
     let invalid_option_error = |reason| Error::InvalidOption { network: spec.name.clone(), reason };
-    let parent = Parent::from_options(spec.driver, &spec.options).map_err(invalid_option_error)?;
-    if parent.is_some() && lacks_network_admin_rights() {
+    let parent_interface = Parent::from_options(spec.driver, &spec.options).map_err(invalid_option_error)?;
+    if parent_interface.is_some() && lacks_network_admin_rights() {
         let reason = "a rootless user cannot use the host's interfaces: choose the driver bridge, or run skep as root";
         return Err(invalid_option_error(reason.to_owned()));
     }
-    Ok(parent)
+    Ok(parent_interface)
 }
 
 /// Builds a complete network definition from a spec: chooses the subnet or checks it against the other networks, and resolves the gateway
@@ -349,12 +349,13 @@ fn resolve_ipv4_subnet(
 ) -> Result<(Ipv4Net, Ipv4Addr)> {
     let invalid_subnet_error = |reason: String| Error::InvalidSubnet { network: spec.name.clone(), reason };
     let subnet = match spec.subnet {
-        Some(size) if size.addr().is_unspecified() => {
-            let pools: Vec<Pool> = pools.iter().filter_map(|pool| pool.with_block_prefix(size.prefix_len())).collect();
+        Some(size_only_subnet) if size_only_subnet.addr().is_unspecified() => {
+            let pools: Vec<Pool> =
+                pools.iter().filter_map(|pool| pool.with_block_prefix(size_only_subnet.prefix_len())).collect();
             if pools.is_empty() {
                 return Err(invalid_subnet_error(format!(
                     "no default address pool has subnets of size /{}",
-                    size.prefix_len()
+                    size_only_subnet.prefix_len()
                 )));
             }
             find_free_subnet(existing_networks, bridge, &pools)?
@@ -475,8 +476,8 @@ fn apply_config_from(spec: &NetworkSpec, existing_networks: &[NetworkDefinition]
     })
 }
 
-/// Returns the parent link's VLAN, if that link exists only for networks, and the parent's MTU, which limits the MTU of the containers'
-/// links.
+/// Looks up a network's `parent` host interface. Returns its VLAN if it is a VLAN sub-interface that skep manages, and its MTU, which is
+/// the maximum for the containers' interfaces.
 fn parent_vlan_and_mtu(
     parent: &str,
     network: &str,
@@ -501,8 +502,9 @@ fn find_free_subnet(existing_networks: &[&NetworkDefinition], bridge: Option<&st
     let routes = other_host_routes(bridge)?;
     let find_in_pool = |pool: &Pool, avoid_all_routes: bool| {
         let existing_subnets = existing_networks.iter().filter_map(|network| network.subnet);
-        let avoided_routes =
-            routes.iter().filter(|it| avoid_all_routes || it.is_near || !pool.has_smaller_blocks_than(&it.destination));
+        let avoided_routes = routes.iter().filter(|host_route| {
+            avoid_all_routes || host_route.is_near || !pool.has_smaller_blocks_than(&host_route.destination)
+        });
         pool.first_free_subnet(
             &existing_subnets.chain(avoided_routes.map(|route| route.destination)).collect::<Vec<_>>(),
         )

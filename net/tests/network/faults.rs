@@ -91,7 +91,7 @@ fn node() -> NodeIntent {
 }
 
 #[test]
-fn apply_node_killed_at_any_point_is_repaired_by_next_agent() {
+fn restarted_agent_repairs_overlay_setup_interrupted_by_kill() {
     on_a_host(|| {
         let host = Machine::new();
         let _outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");

@@ -1,8 +1,8 @@
 //! One container's embedded DNS server: its sockets, TCP clients and forwarded queries. Driven by the shim's event
 //! loop.
 //!
-//! Invariants: it never blocks; its memory is bounded; only a response from the queried server can reach a client
-//! (connected socket, fresh port and id for every query).
+//! Invariants: the DNS server never blocks, and its memory use is bounded. A client only receives responses from the upstream server that
+//! was queried, because each forwarded query uses a connected socket, a new source port and a new query ID.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -50,7 +50,7 @@ const TOKEN_FIRST_FREE: u64 = 2;
 pub struct Config {
     /// Record files (RUN_ROOT/dns/NETWORK.json) of the container's networks, in order. They need not exist yet.
     pub record_files: Vec<PathBuf>,
-    /// Link aliases, in lower case, mapped to names on these networks.
+    /// Maps each `--link` alias, in lower case, to the DNS name of the linked container on this container's networks.
     pub links: BTreeMap<String, String>,
     /// Where queries for non-local names are forwarded.
     pub upstream: Upstream,
@@ -273,7 +273,7 @@ impl Server {
         raw_query: &[u8],
         message: Message,
         fallback_response: Option<Vec<u8>>,
-        origin: Origin,
+        query_client: Origin,
         now: Instant,
     ) {
         let servers = self.silence.order_servers_by_health(self.upstream.servers(), raw_query, now);
@@ -281,15 +281,15 @@ impl Server {
             // With forwarding disabled, unknown names do not exist. Otherwise the host may just have no name server
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
-            let answer =
-                fallback_response.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
-            return self.send_reply(origin, &answer);
+            let local_response =
+                fallback_response.unwrap_or_else(|| answer::error_response(&message, code, query_client.transport()));
+            return self.send_reply(query_client, &local_response);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
         self.try_next_upstream(
             PendingQuery {
-                origin,
+                origin: query_client,
                 raw_query: raw_query.to_vec(),
                 message,
                 servers,
@@ -301,7 +301,8 @@ impl Server {
     }
 
     fn try_next_upstream(&mut self, pending_query: PendingQuery, now: Instant) {
-        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback } = pending_query;
+        let PendingQuery { origin, raw_query, message, mut servers, upstream_error, fallback: fallback_response } =
+            pending_query;
         if self.forwards.len() < FORWARDS_MAX {
             while let Some(server) = servers.pop() {
                 let id = random_u64() as u16;
@@ -321,13 +322,14 @@ impl Server {
                     continue;
                 }
                 let deadline = now + TRY_TIMEOUT;
-                let pending_query = PendingQuery { origin, raw_query, message, servers, upstream_error, fallback };
+                let pending_query =
+                    PendingQuery { origin, raw_query, message, servers, upstream_error, fallback: fallback_response };
                 self.forwards.insert(token, Forward { inquiry: pending_query, id, server, socket, deadline });
                 return;
             }
         }
         let servfail_response = || answer::error_response(&message, ResponseCode::ServFail, origin.transport());
-        self.send_reply(origin, &fallback.or(upstream_error).unwrap_or_else(servfail_response));
+        self.send_reply(origin, &fallback_response.or(upstream_error).unwrap_or_else(servfail_response));
     }
 
     fn handle_upstream_response(&mut self, token: u64, now: Instant) {
@@ -416,9 +418,9 @@ impl Server {
         let has_buffered_query = stream.has_complete_message();
         interest.set(EpollFlags::EPOLLOUT, stream.has_pending_output() || has_buffered_query);
         interest.set(EpollFlags::EPOLLIN, !stream.is_closed() && !stream.is_backlogged() && !has_buffered_query);
-        let is_finished =
+        let is_client_done =
             interest.is_empty() && !self.forwards.values().any(|forward| forward.inquiry.origin.is_tcp_client(token));
-        if is_finished || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
+        if is_client_done || modify_epoll_interest(&self.epoll, stream.socket(), token, interest).is_err() {
             self.clients.remove(&token);
         }
     }
@@ -490,11 +492,11 @@ impl Forward {
 fn send_upstream_query(
     server: SocketAddr,
     raw_query: &[u8],
-    id: u16,
+    query_id: u16,
     transport: Transport,
 ) -> io::Result<UpstreamSocket> {
     let mut bytes = raw_query.to_vec();
-    bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&id.to_be_bytes());
+    bytes.get_mut(..2).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(&query_id.to_be_bytes());
     match transport {
         Transport::Udp => {
             let wildcard_address = match server {

@@ -263,7 +263,7 @@ fn dns_server_tries_next_upstream_after_refused() {
 }
 
 #[test]
-fn mx_query_for_aliased_domain_is_forwarded_with_local_fallback() {
+fn mx_query_for_container_alias_uses_upstream_reply_only_if_it_succeeds() {
     // NOERROR, NXDOMAIN, REFUSED: only the first is passed on to the client.
     for (code, is_passed_on) in [(0, true), (3, false), (5, false)] {
         let other = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -1,7 +1,7 @@
 //! IPVS (IP virtual server) client over generic netlink (linux/ip_vs.h).
 //!
-//! Used by observe and apply where the kernel has it. Only what the load balancer needs: virtual
-//! services found by firewall mark, with backends reached by NAT.
+//! The network reconciler uses this client to read and configure IPVS on kernels that support it. Only the features that skep's load
+//! balancer needs are implemented: virtual services identified by firewall mark, with NAT to their backends.
 
 mod probe;
 
@@ -134,7 +134,7 @@ pub(crate) fn set_balancing_method(
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => {
             socket.request_with_ack(service_message(family, IPVS_CMD_SET_SERVICE, fwmark, fallback_scheduler))
         }
-        result => result,
+        netlink_result => netlink_result,
     }
 }
 
@@ -165,7 +165,7 @@ pub(crate) fn set_backend_weight(
         Err(failure) if errno(&failure) == Some(nix::libc::EEXIST) => {
             socket.request_with_ack(backend_message(family, IPVS_CMD_SET_DEST, fwmark, backend, Some(weight)))
         }
-        result => result,
+        netlink_result => netlink_result,
     }
 }
 
@@ -192,7 +192,8 @@ fn service_message(family: u16, command: u8, fwmark: u32, scheduler: &str) -> Me
     request
 }
 
-/// With a scheduler, writes the full service definition; otherwise only its identifier.
+/// Appends the netlink attributes of an IPVS virtual service to `request`. If `scheduler` is `None`, writes only the address family and
+/// firewall mark that identify the service; otherwise writes its full definition.
 fn put_service_attributes(request: &mut Message, fwmark: u32, scheduler: Option<&str>) {
     request.put_nested(IPVS_CMD_ATTR_SERVICE, |service| {
         service.u16_attribute(IPVS_SVC_ATTR_AF, nix::libc::AF_INET as u16);

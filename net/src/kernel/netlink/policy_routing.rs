@@ -1,9 +1,9 @@
 //! Policy routing that sends replies back through the balancer on which their request arrived, whatever the client's
 //! address (ip-rule(8)).
 //!
-//! Used by observe and apply, in the namespaces of the mesh's tasks. A connection's packets are marked with the address
-//! of the balancer they arrived through. Each balancer has one rule and one single-route table with that same number,
-//! so neither needs allocation and leftovers can be found again.
+//! The network reconciler installs these routes in the network namespaces of tasks behind the routing mesh. A connection's packets get a
+//! firewall mark derived from the IP address of the load balancer that forwarded them. Each load balancer has one `ip rule` and one
+//! single-route table, whose ID equals that mark. No IDs need to be allocated, and stale rules can be found again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +35,8 @@ fn empty_rule(family: Family) -> RuleMessage {
     rule
 }
 
-/// The addresses, in one family, of the balancers that have a return route over a link.
+/// Returns the IP addresses, in the given family, of the load balancers for which a policy route sends replies through the interface
+/// `link_index`.
 pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, link_index: u32) -> io::Result<Vec<IpAddr>> {
     let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
     let rule_marks: BTreeSet<u32> =
@@ -44,25 +45,27 @@ pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, link_inde
         return Ok(Vec::new());
     }
     list_all_table_routes(socket, family, |route| {
-        return_route_gateway(&route, link_index).filter(|entry| rule_marks.contains(&mark_and_table_id(*entry)))
+        return_route_gateway(&route, link_index)
+            .filter(|balancer_ip| rule_marks.contains(&mark_and_table_id(*balancer_ip)))
     })
 }
 
-/// The mark of a rule that selects the table of the same number.
+/// Returns the firewall mark of a routing policy rule of the form `fwmark N lookup N`, or `None` for any other rule.
 fn rule_mark(rule: &RuleMessage) -> Option<u32> {
     let find_attribute = |extract: fn(&RuleAttribute) -> Option<u32>| rule.attributes.iter().find_map(extract);
-    let mark = find_attribute(|attribute| match attribute {
-        RuleAttribute::FwMark(mark) => Some(*mark),
+    let fwmark = find_attribute(|attribute| match attribute {
+        RuleAttribute::FwMark(fwmark) => Some(*fwmark),
         _ => None,
     });
     let table = find_attribute(|attribute| match attribute {
         RuleAttribute::Table(table) => Some(*table),
         _ => None,
     });
-    mark.filter(|_| mark == table)
+    fwmark.filter(|_| fwmark == table)
 }
 
-/// The balancer's address, if this is a return route over the link.
+/// If `route` is a policy route that sends replies to a load balancer through the interface `link_index`, returns its gateway, which is the
+/// load balancer's IP address.
 fn return_route_gateway(route: &RouteMessage, link_index: u32) -> Option<IpAddr> {
     let find_attribute = |extract: fn(&RouteAttribute) -> Option<u32>| route.attributes.iter().find_map(extract);
     let gateway = route.attributes.iter().find_map(|attribute| match attribute {
@@ -98,13 +101,13 @@ fn route_message(link_index: u32, balancer_ip: IpAddr) -> RouteMessage {
 }
 
 /// Builds the policy routing rule that selects a load balancer's routing table by fwmark.
-fn rule_message(entry: IpAddr) -> RuleMessage {
-    let mut rule = empty_rule(Family::from_address(entry));
+fn rule_message(balancer_ip: IpAddr) -> RuleMessage {
+    let mut rule = empty_rule(Family::from_address(balancer_ip));
     rule.header.action = RuleAction::ToTable;
     rule.attributes = vec![
         RuleAttribute::Priority(PRIORITY),
-        RuleAttribute::FwMark(mark_and_table_id(entry)),
-        RuleAttribute::Table(mark_and_table_id(entry)),
+        RuleAttribute::FwMark(mark_and_table_id(balancer_ip)),
+        RuleAttribute::Table(mark_and_table_id(balancer_ip)),
     ];
     rule
 }
@@ -117,12 +120,12 @@ pub(crate) fn add_return_route(socket: &RouteSocket, link_index: u32, balancer_i
     match socket.execute_request(request.execute()) {
         // The rule may already exist, because it outlives a removed link and its route.
         Err(failure) if failure.raw_os_error() == Some(nix::libc::EEXIST) => Ok(()),
-        result => result,
+        netlink_result => netlink_result,
     }
 }
 
 /// Removes the policy route that sends replies back through a load balancer.
-pub(crate) fn remove_return_route(socket: &RouteSocket, index: u32, entry: IpAddr) -> io::Result<()> {
-    socket.execute_request(socket.handle.rule().del(rule_message(entry)).execute())?;
-    socket.execute_request(socket.handle.route().del(route_message(index, entry)).execute())
+pub(crate) fn remove_return_route(socket: &RouteSocket, index: u32, balancer_ip: IpAddr) -> io::Result<()> {
+    socket.execute_request(socket.handle.rule().del(rule_message(balancer_ip)).execute())?;
+    socket.execute_request(socket.handle.route().del(route_message(index, balancer_ip)).execute())
 }

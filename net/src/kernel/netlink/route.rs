@@ -1,8 +1,8 @@
 //! Links, addresses, routes, neighbours and bridge forwarding entries (linux/rtnetlink.h), through rtnetlink.
 //!
-//! Used by observe and apply. Each function is one request and its answer; nothing is decided here. Callers block: a
-//! socket has a small event loop of its own, which runs only while an answer is awaited. A dump interrupted by a
-//! concurrent change is retried, which rtnetlink itself does not do.
+//! The network reconciler uses these functions to read and change the kernel's state. Each function sends one netlink request and blocks
+//! until the response arrives, by running a small event loop owned by the socket. A netlink dump that is interrupted by a concurrent change
+//! is retried, which the `rtnetlink` crate does not do.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -99,13 +99,13 @@ impl RouteSocket {
             let mut request = NetlinkMessage::from(query.clone());
             request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
             let replies = self.handle.clone().request(request).map_err(to_io_error)?;
-            let (mut objects, mut was_interrupted) = (Vec::new(), false);
+            let (mut dumped_objects, mut was_interrupted) = (Vec::new(), false);
             self.await_response(async {
                 let mut replies = std::pin::pin!(replies);
                 while let Some(reply) = replies.next().await {
                     was_interrupted |= reply.header.flags & NLM_F_DUMP_INTR != 0;
                     match reply.payload {
-                        NetlinkPayload::InnerMessage(packet) => objects.extend(parse(packet)),
+                        NetlinkPayload::InnerMessage(packet) => dumped_objects.extend(parse(packet)),
                         NetlinkPayload::Error(error) => return Err(error.to_io()),
                         _ => {}
                     }
@@ -113,7 +113,7 @@ impl RouteSocket {
                 Ok(())
             })??;
             if !was_interrupted {
-                return Ok(objects);
+                return Ok(dumped_objects);
             }
         }
         Err(io::ErrorKind::Interrupted.into())
@@ -265,8 +265,8 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => link.kind = kind.to_string(),
         LinkInfo::Data(InfoData::Vxlan(data)) => {
-            for value in data {
-                match value {
+            for link_attribute in data {
+                match link_attribute {
                     InfoVxlan::Id(vni) => link.vni = Some(vni),
                     InfoVxlan::Port(port) => link.port = Some(port),
                     InfoVxlan::Local(local_address) => link.local = Some(local_address),
@@ -276,10 +276,12 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
             }
         }
         LinkInfo::Data(InfoData::Vlan(data)) => {
-            link.vlan = data.iter().find_map(|value| if let InfoVlan::Id(id) = value { Some(*id) } else { None });
+            link.vlan = data
+                .iter()
+                .find_map(|link_attribute| if let InfoVlan::Id(id) = link_attribute { Some(*id) } else { None });
         }
         LinkInfo::Data(InfoData::MacVlan(data)) => {
-            link.sharing = data.iter().find_map(|value| match value {
+            link.sharing = data.iter().find_map(|link_attribute| match link_attribute {
                 InfoMacVlan::Mode(MacVlanMode::Bridge) => Some(Sharing::MacvlanBridge),
                 InfoMacVlan::Mode(MacVlanMode::Vepa) => Some(Sharing::MacvlanVepa),
                 InfoMacVlan::Mode(MacVlanMode::Private) => Some(Sharing::MacvlanPrivate),
@@ -288,7 +290,7 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
             });
         }
         LinkInfo::Data(InfoData::IpVlan(data)) => {
-            link.sharing = data.iter().find_map(|value| match value {
+            link.sharing = data.iter().find_map(|link_attribute| match link_attribute {
                 InfoIpVlan::Mode(IpVlanMode::L2) => Some(Sharing::IpvlanL2),
                 InfoIpVlan::Mode(IpVlanMode::L3) => Some(Sharing::IpvlanL3),
                 InfoIpVlan::Mode(IpVlanMode::L3S) => Some(Sharing::IpvlanL3s),
@@ -296,11 +298,12 @@ fn parse_link_info(link: &mut KernelLink, info: LinkInfo) {
             });
         }
         LinkInfo::PortData(InfoPortData::BridgePort(port)) => {
-            link.isolated = port.iter().any(|value| matches!(value, InfoBridgePort::Isolated(true)));
-            link.hairpin = port.iter().any(|value| matches!(value, InfoBridgePort::HairpinMode(true)));
-            link.shut = port.iter().any(|value| {
+            link.isolated = port.iter().any(|link_attribute| matches!(link_attribute, InfoBridgePort::Isolated(true)));
+            link.hairpin =
+                port.iter().any(|link_attribute| matches!(link_attribute, InfoBridgePort::HairpinMode(true)));
+            link.shut = port.iter().any(|link_attribute| {
                 matches!(
-                    value,
+                    link_attribute,
                     // The other states belong to spanning tree, which an administrator may have enabled on the bridge.
                     InfoBridgePort::State(BridgePortState::Disabled)
                         | InfoBridgePort::Learning(false)
@@ -320,9 +323,9 @@ pub(crate) fn add_link(
     name: &str,
     mac: Option<[u8; 6]>,
     mtu: Option<u32>,
-    new: &NewLink<'_>,
+    new_link: &NewLink<'_>,
 ) -> io::Result<()> {
-    let message = match new {
+    let message = match new_link {
         NewLink::Bridge => with_mac_and_mtu(LinkBridge::new(name), mac, mtu).build(),
         NewLink::Veth { peer, peer_mac, peer_namespace } => {
             let peer = with_mac_and_mtu(LinkUnspec::new_with_name(peer), *peer_mac, mtu)
@@ -420,10 +423,10 @@ pub(crate) fn move_link(socket: &RouteSocket, index: u32, name: &str, namespace:
 pub(crate) fn set_bridge_port_flags(
     socket: &RouteSocket,
     index: u32,
-    is_isolated: bool,
+    isolate_port: bool,
     hairpin_mode: bool,
 ) -> io::Result<()> {
-    let message = LinkBridgePort::new(index).isolated(is_isolated).hairpin(hairpin_mode).build();
+    let message = LinkBridgePort::new(index).isolated(isolate_port).hairpin(hairpin_mode).build();
     socket.execute_request(socket.handle.link().set_port(message).execute())
 }
 
@@ -433,9 +436,10 @@ pub(crate) fn unblock_bridge_port(socket: &RouteSocket, index: u32) -> io::Resul
     match socket
         .execute_request(socket.handle.link().set_port(port.state(BridgePortState::Forwarding).build()).execute())
     {
-        // The other attributes were applied. The port state is controlled by a spanning tree, or follows the carrier.
+        // The kernel rejects setting the bridge port state while STP controls it (`EBUSY`) or the link is down (`ENETDOWN`). Treat this as
+        // success, because the request's other attributes were still applied.
         Err(failure) if matches!(failure.raw_os_error(), Some(nix::libc::EBUSY | nix::libc::ENETDOWN)) => Ok(()),
-        result => result,
+        netlink_result => netlink_result,
     }
 }
 
@@ -558,10 +562,10 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
             _ => {}
         }
     }
-    let is_relevant = header.address_family == address_family(family)
+    let is_supported_route = header.address_family == address_family(family)
         && matches!(header.kind, RouteType::Unicast | RouteType::Local)
         && table == u32::from(RouteHeader::RT_TABLE_MAIN);
-    is_relevant.then_some(())?;
+    is_supported_route.then_some(())?;
     let destination = IpNet::new(destination, header.destination_prefix_length).ok()?;
     Some(KernelRoute { destination, gateway, link, by_kernel: header.protocol == RouteProtocol::Kernel })
 }
@@ -591,8 +595,8 @@ pub(crate) fn add_or_remove_route(
                 .output_interface(index);
             match gateway {
                 Some(IpAddr::V6(gateway)) => route.gateway(gateway),
-                // A route for replies to this host itself, which the kernel accepts only from the route's own link. Each such route gets
-                // its own metric, or one would replace another.
+                // A route to `::1` lets replies reach this host, but the kernel accepts them only on the route's interface, so each
+                // interface needs its own route. Use the interface index as the metric, so that these routes do not replace each other.
                 _ if destination_net.network().is_loopback() => route.kind(RouteType::Local).priority(index),
                 _ => route,
             }
@@ -758,7 +762,7 @@ fn delete_fdb_entry(socket: &RouteSocket, link_index: u32, owner_flag: Neighbour
     message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
     match socket.execute_request(socket.handle.neighbours().del(message).execute()) {
         Err(failure) if failure.raw_os_error() == Some(nix::libc::ENOENT) => Ok(()),
-        result => result,
+        delete_result => delete_result,
     }
 }
 

@@ -216,7 +216,7 @@ fn retry_on_eintr(mut syscall: impl FnMut() -> nix::Result<usize>) -> io::Result
         match syscall() {
             Err(Errno::EINTR) => {}
             Err(Errno::EAGAIN) => return Err(io::ErrorKind::TimedOut.into()),
-            result => return result.map_err(io::Error::from),
+            syscall_result => return syscall_result.map_err(io::Error::from),
         }
     }
 }
@@ -250,9 +250,10 @@ fn parse_ack(flags: u16, payload: &[u8]) -> io::Result<()> {
         payload.get(4..8).and_then(|octets| octets.try_into().ok()).map_or(0, u32::from_ne_bytes) as usize;
     let echoed_length = if flags & NLM_F_CAPPED == 0 { request_length } else { wire::HEADER_LENGTH };
     match Attributes::after_header(payload, 4 + echoed_length).get(NLMSGERR_ATTR_MSG) {
-        Some(reason) => {
-            Err(io::Error::new(os_error.kind(), ExtendedAckError { number, reason: reason.string_attribute() }))
-        }
+        Some(error_message_attribute) => Err(io::Error::new(
+            os_error.kind(),
+            ExtendedAckError { number, reason: error_message_attribute.string_attribute() },
+        )),
         None => Err(os_error),
     }
 }

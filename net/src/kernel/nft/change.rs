@@ -1,8 +1,9 @@
 //! Incremental updates of skep's nftables table: only differences are sent, so counters keep counting and the cost
 //! depends on the change, not on the number of services.
 //!
-//! The apply step uses this when the table's content is known. An update is one transaction, so a packet sees either the old rules or the
-//! new ones. However, each map lookup uses the elements that are current at that moment, and plans take that into account.
+//! The network reconciler updates the nftables table incrementally when it knows the table's current content. Each update is one
+//! transaction, so a packet is evaluated against either the old rules or the new ones. Map lookups are not covered by that guarantee: each
+//! sees the elements present at that instant, which the reconciler's planning allows for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,7 @@ pub(crate) fn apply_ruleset_delta(
 
 /// A table's maps by name, with their IDs.
 struct Maps<'a> {
-    /// Named maps, shared between rules.
+    /// The named nftables maps, which several rules can refer to.
     named: BTreeMap<&'a str, (u32, &'a Map)>,
     /// Anonymous maps, each owned by one rule.
     anonymous: BTreeMap<&'a str, (u32, &'a Map)>,
@@ -61,9 +62,9 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
     let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_after_replacing(digest, old)));
     let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
-    let additions = new_time_outs.difference(&old_time_outs);
+    let added_timeouts = new_time_outs.difference(&old_time_outs);
     let mut messages: Vec<Message> =
-        additions.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
+        added_timeouts.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
     // After any nftables removal, closing the netlink socket blocks on the kernel. Starting a container therefore only adds map elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
@@ -99,11 +100,11 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
         let old_elements = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
         let removals = elements_not_in(old_elements, &map.elements).into_iter().map(|(key, _)| key).collect();
         messages.extend(encode::remove_elements(TABLE, map, *id, removals));
-        let additions = Map {
+        let added_timeouts = Map {
             elements: elements_not_in(&map.elements, old_elements),
             ..Map::new(map.name.as_str(), &map.key, map.data)
         };
-        messages.extend(encode::add_elements(TABLE, &additions, *id));
+        messages.extend(encode::add_elements(TABLE, &added_timeouts, *id));
     }
     let removals: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
     messages.extend(removals.iter().map(|name| encode::flush_chain(TABLE, name)));
@@ -123,7 +124,7 @@ fn chains_by_name(chains: &[Chain]) -> BTreeMap<&str, &Chain> {
 }
 
 fn are_maps_equal(old: &[(u32, &Map)], new: &[(u32, &Map)]) -> bool {
-    old.iter().map(|(_, map)| map).eq(new.iter().map(|(_, map)| map))
+    old.iter().map(|(_, nft_map)| nft_map).eq(new.iter().map(|(_, nft_map)| nft_map))
 }
 
 /// The map elements in `elements` that are not in `other_elements`.

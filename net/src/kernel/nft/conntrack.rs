@@ -1,7 +1,8 @@
 //! Deletes stale conntrack entries (linux/netfilter/nfnetlink_conntrack.h).
 //!
-//! Used after a change, since a connection keeps its original translation: otherwise a connection to a removed backend
-//! would hang instead of being refused, and UDP would be misdirected for as long as the client sends.
+//! Conntrack entries must be deleted after the NAT rules change, because a tracked connection keeps its original address translation.
+//! Otherwise a connection to a removed backend would hang instead of being refused, and UDP packets would go to the old backend for as long
+//! as the client keeps sending.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -48,7 +49,7 @@ const HEADER: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Connection {
     pub(crate) protocol: u8,
-    /// The original source.
+    /// The connection's source IP address before NAT.
     pub(crate) source: IpAddr,
     /// The source after NAT.
     pub(crate) reply_destination: IpAddr,
@@ -58,7 +59,7 @@ pub(crate) struct Connection {
     /// The destination after NAT.
     pub(crate) reply_source: IpAddr,
     pub(crate) reply_source_port: u16,
-    /// Whether a reply was seen.
+    /// Whether conntrack has seen a packet in the reply direction of this connection.
     pub(crate) has_reply: bool,
 }
 
@@ -80,7 +81,8 @@ pub(crate) fn delete_stale_connections(
     reply_source: Option<Ipv4Addr>,
     is_stale: impl Fn(&Connection) -> bool,
 ) -> io::Result<usize> {
-    // A dump scans one table for all namespaces, which takes ten milliseconds even when it is empty.
+    // Skip the conntrack dump if this namespace has no connections. A dump scans the kernel's hash table shared by all network namespaces,
+    // which takes ten milliseconds even when it is empty.
     if count_tracked_connections(socket) == Some(0) {
         return Ok(0);
     }
@@ -106,8 +108,8 @@ pub(crate) fn delete_stale_connections(
                     continue;
                 }
                 tuple_attribute.put_nested(tuple_part.kind, |inner| {
-                    for value in tuple_part.nested() {
-                        inner.put_bytes(value.kind, value.payload);
+                    for nested_attribute in tuple_part.nested() {
+                        inner.put_bytes(nested_attribute.kind, nested_attribute.payload);
                     }
                 });
             }

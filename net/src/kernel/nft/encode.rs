@@ -181,7 +181,7 @@ pub(super) fn remove_map(table: &str, name: &str) -> Message {
 }
 
 /// Adds the `ct timeout` object that rules reference.
-pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> Message {
+pub(super) fn add_timeout(table: &str, table_family: Layer, time_out: IdleTimeout) -> Message {
     let conntrack_states = match time_out.protocol {
         PortProtocol::Tcp => TCP_STATES,
         PortProtocol::Udp => UDP_STATES,
@@ -189,7 +189,7 @@ pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> M
     };
     let mut request = timeout_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
     request.put_nested(NFTA_OBJ_DATA, |data| {
-        data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
+        data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(table_family)));
         data.put_bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
         data.put_nested(NFTA_CT_TIMEOUT_DATA, |seconds| {
             conntrack_states.iter().for_each(|state| seconds.u32_be_attribute(*state, time_out.seconds));
@@ -258,7 +258,8 @@ fn key_type_and_length(key: Key) -> (u32, u32) {
 }
 
 pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
-    // A single short key keeps its own length; in a concatenation each part is padded to whole 32-bit words.
+    // An nftables map key with a single field uses that field's exact length in bytes. In a concatenated key, the kernel requires each
+    // field to be padded to a multiple of 4 bytes.
     let unpadded_length = |key: &Key| match key {
         Key::Protocol => 1,
         Key::Port => 2,
@@ -313,14 +314,14 @@ fn element_messages(
     empty_message: &Message,
     table: &str,
     map: &Map,
-    id: u32,
+    set_id: u32,
     all_elements: &[(Vec<u8>, Value)],
 ) -> Vec<Message> {
     let build_message = |elements: &[(Vec<u8>, Value)]| {
         let mut request = empty_message.clone();
         request.string_attribute(1, table);
         request.string_attribute(2, kernel_map_name(map));
-        request.u32_be_attribute(4, id);
+        request.u32_be_attribute(4, set_id);
         request.put_nested(3, |list| {
             for (key, value) in elements {
                 list.put_nested(NFTA_LIST_ELEM, |element| {
@@ -353,13 +354,17 @@ pub(super) fn list_elements(table: &str, map: &str) -> Message {
 pub(super) fn parse_map_elements(reply: Attributes<'_>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let parse_element = |element: Attributes<'_>| {
         let key = element.get(1)?.nested().get(NFTA_DATA_VALUE)?.payload.to_vec();
-        let data = element.get(2).map(Attribute::nested);
-        let value = data.and_then(|data| data.get(NFTA_DATA_VALUE)).map(|value| value.payload.to_vec());
-        let verdict = data.and_then(|data| data.get(NFTA_DATA_VERDICT)).map(Attribute::nested).map(|verdict| {
-            let code = verdict.get(NFTA_VERDICT_CODE).map(|code| code.payload.to_vec()).unwrap_or_default();
-            let chain = verdict.get(NFTA_VERDICT_CHAIN).map(Attribute::string_attribute).unwrap_or_default();
-            [code, chain.into_bytes()].concat()
-        });
+        let element_data = element.get(2).map(Attribute::nested);
+        let value =
+            element_data.and_then(|element_data| element_data.get(NFTA_DATA_VALUE)).map(|value| value.payload.to_vec());
+        let verdict = element_data
+            .and_then(|element_data| element_data.get(NFTA_DATA_VERDICT))
+            .map(Attribute::nested)
+            .map(|verdict| {
+                let code = verdict.get(NFTA_VERDICT_CODE).map(|code| code.payload.to_vec()).unwrap_or_default();
+                let chain = verdict.get(NFTA_VERDICT_CHAIN).map(Attribute::string_attribute).unwrap_or_default();
+                [code, chain.into_bytes()].concat()
+            });
         Some((key, value.or(verdict).unwrap_or_default()))
     };
     reply.get(3).into_iter().flat_map(Attribute::nested).filter_map(|element| parse_element(element.nested())).collect()

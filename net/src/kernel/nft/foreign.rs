@@ -91,8 +91,9 @@ pub(crate) fn has_accept_rules(socket: &NetlinkSocket, family: Family, links: &[
 pub(crate) fn names_skep_bridge(socket: &NetlinkSocket, chain: &BlockingChain) -> io::Result<bool> {
     let rules = socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETRULE))?;
     Ok(rules.iter().any(|rule| {
-        let string_of =
-            |kind| Attributes::after_header(rule, HEADER).get(kind).map(|attribute| attribute.string_attribute());
+        let string_of = |attribute_type| {
+            Attributes::after_header(rule, HEADER).get(attribute_type).map(|attribute| attribute.string_attribute())
+        };
         string_of(NFTA_RULE_TABLE).as_ref() == Some(&chain.table)
             && string_of(NFTA_RULE_CHAIN).as_ref() == Some(&chain.chain)
             && rule.windows(4).any(|octets| octets == b"skep")
@@ -148,15 +149,15 @@ pub(crate) fn links_absent_from_table<'a>(
     let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, INET);
     request.string_attribute(NFTA_RULE_TABLE, table);
     let mut rules = socket.dump_all(request)?;
-    let is_of_table = |attributes: Attributes<'_>| {
+    let belongs_to_table = |attributes: Attributes<'_>| {
         attributes.get(NFTA_RULE_TABLE).is_some_and(|table_name| table_name.string_attribute() == table)
     };
-    rules.retain(|payload| is_of_table(Attributes::after_header(payload, HEADER)));
-    let is_mentioned = |link: &&str| {
-        let name = ruleset::link_key(link);
+    rules.retain(|payload| belongs_to_table(Attributes::after_header(payload, HEADER)));
+    let appears_in_rules = |interface_name: &&str| {
+        let name = ruleset::link_key(interface_name);
         rules.iter().any(|rule| rule.windows(name.len()).any(|octets| octets == name))
     };
-    Ok(links.iter().map(String::as_str).filter(|link| !is_mentioned(link)).collect())
+    Ok(links.iter().map(String::as_str).filter(|interface_name| !appears_in_rules(interface_name)).collect())
 }
 
 /// Names of all tables, of every family, to recognise firewall managers by.

@@ -1,6 +1,7 @@
 //! Finds other programs' nftables chains, of any family, that drop forwarded or incoming traffic by default.
 //!
-//! Used by `foreign` and `diagnose`. A packet that skep's table accepts must still pass every other chain on the hook.
+//! Another program's chain can drop a packet that skep's table accepts, because netfilter runs every base chain attached to a hook. The
+//! `foreign` module and the network diagnostics use this module to find such chains.
 
 use std::io;
 
@@ -66,7 +67,7 @@ pub(crate) fn find_input_chain_closing(socket: &NetlinkSocket, port: u16) -> io:
 
 /// Whether a rule names the port. Sets and ranges of ports are assumed to contain it.
 fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
-    let mut is_port_loaded = false;
+    let mut register_holds_port = false;
     for element in rule.get(NFTA_RULE_EXPRESSIONS)?.nested() {
         let get_field = |kind| element.nested().get(NFTA_EXPR_DATA)?.nested().get(kind);
         let get_u32 = |kind| get_field(kind)?.u32_be_attribute();
@@ -74,15 +75,15 @@ fn may_match_port(rule: Attributes<'_>, port: u16) -> Option<bool> {
         let matches_port = match name.as_str() {
             // The `tcp` and `multiport` matches of iptables.
             "match" => get_field(NFTA_MATCH_INFO)?.payload.chunks(2).any(|port_bytes| port_bytes == port.to_ne_bytes()),
-            "cmp" if is_port_loaded && get_u32(NFTA_CMP_OP) == Some(NFT_CMP_EQ) => {
+            "cmp" if register_holds_port && get_u32(NFTA_CMP_OP) == Some(NFT_CMP_EQ) => {
                 get_field(NFTA_CMP_DATA)?.nested().get(NFTA_DATA_VALUE)?.payload == port.to_be_bytes()
             }
-            _ => is_port_loaded,
+            _ => register_holds_port,
         };
         if matches_port {
             return Some(true);
         }
-        is_port_loaded = name == "payload"
+        register_holds_port = name == "payload"
             && get_u32(NFTA_PAYLOAD_BASE) == Some(TRANSPORT_HEADER)
             && get_u32(NFTA_PAYLOAD_OFFSET) == Some(DESTINATION_PORT);
     }
@@ -93,9 +94,9 @@ fn find_blocking_chains_on(socket: &NetlinkSocket, target_hook: Hook) -> io::Res
     let mut blocking_chains = Vec::new();
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let attributes = Attributes::after_header(&payload, HEADER);
-        let number = payload.first().copied().unwrap_or_default();
+        let family_number = payload.first().copied().unwrap_or_default();
         let string_of = |kind| attributes.get(kind).map(|attribute| attribute.string_attribute()).unwrap_or_default();
-        let Some((_, family)) = FAMILIES.iter().find(|(nfproto, _)| *nfproto == number) else { continue };
+        let Some((_, family)) = FAMILIES.iter().find(|(nfproto, _)| *nfproto == family_number) else { continue };
         let (table, chain) = (string_of(NFTA_CHAIN_TABLE), string_of(NFTA_CHAIN_NAME));
         let hook =
             attributes.get(NFTA_CHAIN_HOOK).and_then(|hook| hook.nested().get(NFTA_HOOK_HOOKNUM)?.u32_be_attribute());
@@ -103,7 +104,7 @@ fn find_blocking_chains_on(socket: &NetlinkSocket, target_hook: Hook) -> io::Res
             continue;
         }
         let by_policy = attributes.get(NFTA_CHAIN_POLICY).and_then(|policy| policy.u32_be_attribute()) == Some(NF_DROP);
-        if by_policy || last_rule_drops_all(socket, number, &table, &chain)? {
+        if by_policy || last_rule_drops_all(socket, family_number, &table, &chain)? {
             blocking_chains.push(BlockingChain { family, table, chain, by_policy });
         }
     }

@@ -16,7 +16,7 @@ const ETHERTYPES_TAGGED: [u16; 2] = [0x8100, 0x88a8];
 /// Type of a neighbour advertisement (RFC 4861, section 4.4).
 const ADVERTISEMENT: u8 = 136;
 
-/// A field in which a frame states its sender's address.
+/// A header field of an Ethernet frame that contains the sender's MAC or IP address, and that the anti-spoofing rules check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SourceField {
     /// The source of an IPv4 packet.
@@ -27,12 +27,12 @@ pub(crate) enum SourceField {
     Ipv6,
     /// The target address of a neighbour advertisement.
     Advertisement,
-    /// The source of the frame itself.
+    /// The source MAC address in the Ethernet header.
     Mac,
 }
 
 impl SourceField {
-    /// Matches the frames that have this field.
+    /// Returns nftables expressions that match only the frames containing this source address field, such as ARP frames for `Arp`.
     pub(crate) fn match_frames(self) -> Rule {
         match self {
             Self::Ipv4 => match_meta_protocol(ETHERTYPE_IPV4),

@@ -1,8 +1,8 @@
 //! Reads, fingerprints and replaces skep's nftables table.
 //!
-//! Used by observe and apply. Invariants: the table is replaced in one transaction, so no packet sees half of it; its
-//! content is identified by the digest in the name of its one empty chain, the number of its rules, the tag on each
-//! rule and the elements of its maps, so that external flushes and edits are detected.
+//! The nftables table is replaced in one transaction, so packets never see a partial ruleset. The `observe` and `apply` steps use a
+//! fingerprint to detect flushes and edits by other programs. It covers a digest stored as the name of an empty chain, the rule count, each
+//! rule's tag and the map elements.
 
 use crate::model::ruleset::Fingerprint;
 use std::io;
@@ -32,8 +32,8 @@ pub(crate) struct TableError {
     pub(crate) source: io::Error,
 }
 
-/// The fingerprint of skep's table, whose maps should be those of `desired`; `None` if it is missing or was not
-/// completely written by skep.
+/// Reads the fingerprint of skep's nftables table from the kernel, expecting the table to contain the maps of `desired`. Returns `None` if
+/// the table does not exist or was not written entirely by skep.
 pub(crate) fn read_table_fingerprint(
     socket: &NetlinkSocket,
     layer: Layer,
@@ -97,9 +97,9 @@ fn map_elements_digest(socket: &NetlinkSocket, family: u8, map: &str) -> io::Res
         Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(0),
         replies => replies?,
     };
-    let elements =
+    let map_elements =
         replies.iter().flat_map(|payload| encode::parse_map_elements(Attributes::after_header(payload, HEADER)));
-    Ok(elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
+    Ok(map_elements.fold(0, |sum, (key, value)| sum.wrapping_add(element_digest(map, &key, &value))))
 }
 
 /// Whether a chain of skep's table exists and has a rule.

@@ -39,16 +39,16 @@ impl Net {
     pub fn probe_tunnels(&self, nodes: &[Ipv4Addr], timeout: Duration) -> Result<BTreeMap<Ipv4Addr, TunnelState>> {
         self.in_host_netns(|| {
             let mut tunnel_states = BTreeMap::new();
-            let record = {
+            let node_record = {
                 // A ping into a half-configured tunnel would wait a second for the next ARP request.
                 let _lock = self.paths.acquire_lock()?;
                 self.load_node_record()?
             };
-            let Some(record) = record else { return Ok(tunnel_states) };
-            let Some(ingress_network) = record.intent.networks.iter().find(|network| network.ingress) else {
+            let Some(node_record) = node_record else { return Ok(tunnel_states) };
+            let Some(ingress_network) = node_record.intent.networks.iter().find(|network| network.ingress) else {
                 return Ok(tunnel_states);
             };
-            self.ping_balancers(&record, ingress_network, nodes, timeout, &mut tunnel_states)?;
+            self.ping_balancers(&node_record, ingress_network, nodes, timeout, &mut tunnel_states)?;
             Ok(tunnel_states)
         })
     }
@@ -97,7 +97,8 @@ impl Net {
                 Some(reply) if reply.large => TunnelState::Working,
                 Some(_) => TunnelState::SmallPacketsOnly,
             };
-            // Keep the best result, because a host that has rejoined is also listed with the dead load balancer of its former node ID.
+            // If a node address has several ping results, keep the most successful one. A host that rejoined the swarm is also listed with
+            // the load balancer address of its old node ID, which no longer responds.
             let best_state = states.entry(node).or_insert(tunnel_state);
             *best_state = tunnel_state.max(*best_state);
         }
@@ -121,7 +122,8 @@ impl MarkerListener {
         Ok(Self(socket))
     }
 
-    /// Whether a datagram with just this marker has arrived, or does within `timeout`. Blocks.
+    /// Blocks for up to `timeout` until a UDP probe packet arrives whose entire payload is the number `marker`. Returns true if one was
+    /// received, including before this call.
     pub fn receives(&self, marker: u64, timeout: Duration) -> bool {
         let (deadline, mut packet) = (Instant::now() + timeout, [0; 128]);
         // A timeout of zero is an error, which ends the loop.

@@ -198,8 +198,8 @@ fn is_encrypted_tunnel(link: &Link) -> bool {
     matches!(link.kind, LinkKind::Vxlan { encrypted: true, .. })
 }
 
-/// Removes the chosen links that do not survive. Removing one end of a veth pair removes the other; listing both is
-/// harmless.
+/// Appends a removal operation for each network interface in `old_state` that matches `is_selected` and cannot be reused in `new_state`.
+/// Both ends of a veth pair may be listed. That is harmless, although removing one end already removes the other.
 fn remove_links(
     netns: &NetnsId,
     old_state: &NetnsState,
@@ -353,17 +353,17 @@ fn sync_virtual_services(
         if old_backends.is_none() {
             ops.push(Op::AddService { netns: clone_netns(), mark: *fwmark });
         }
-        let current =
+        let current_algorithm =
             if old_backends.is_some() { old_state.balances.get(fwmark).copied() } else { Some(Balance::default()) };
         if let Some(balance_method) =
-            new_state.balances.get(fwmark).copied().filter(|balance_method| current != Some(*balance_method))
+            new_state.balances.get(fwmark).copied().filter(|balance_method| current_algorithm != Some(*balance_method))
         {
             ops.push(Op::SetBalance { netns: clone_netns(), mark: *fwmark, balance: balance_method });
         }
         for (backend, weight) in backends {
-            let current = old_backends.and_then(|old_backends| old_backends.get(backend));
-            let is_draining = *weight == 0 && current.is_some();
-            if current != Some(weight) && !is_draining {
+            let current_algorithm = old_backends.and_then(|old_backends| old_backends.get(backend));
+            let is_draining = *weight == 0 && current_algorithm.is_some();
+            if current_algorithm != Some(weight) && !is_draining {
                 ops.push(Op::SetBackend { netns: clone_netns(), mark: *fwmark, backend: *backend, weight: *weight });
             }
         }

@@ -223,7 +223,7 @@ fn restarted_container_regains_its_host_port_unless_in_use() {
 }
 
 #[test]
-fn closed_ports_reject_new_connections_and_keep_existing_ones() {
+fn close_ports_refuses_new_connections_to_published_port_but_keeps_open_ones() {
     on_a_host(|| {
         let host = Machine::new();
         let mut intent = container(&host, 1, "bridge");
@@ -392,7 +392,7 @@ fn container_without_networks_does_not_read_other_sandbox_records() {
 }
 
 #[test]
-fn disconnect_removes_rules_after_interrupted_network_leave() {
+fn disconnect_removes_nftables_rules_left_by_killed_network_change() {
     on_a_host(|| {
         let host = Machine::new();
         let record = host.net.paths().run_root.join(format!("net/sandboxes/{}.json", id(1)));
@@ -538,7 +538,7 @@ fn ipv6_container_traffic_passes_forward_drop_policy() {
 }
 
 #[test]
-fn gateway_bridge_can_be_precreated_under_either_name() {
+fn creating_docker_gwbridge_or_skep_gwbridge_yields_the_same_network() {
     on_a_host(|| {
         for name in ["docker_gwbridge", "skep_gwbridge"] {
             let host = Machine::new();
@@ -605,7 +605,7 @@ fn diagnose_reports_foreign_chains_that_block_forwarding() {
 }
 
 #[test]
-fn next_connect_restores_deleted_rules_and_links_of_other_containers() {
+fn connecting_a_container_repairs_externally_deleted_nftables_rules_and_interfaces() {
     on_a_host(|| {
         let host = Machine::new();
         let web = connect_web(&host, "bridge", None);

@@ -51,7 +51,7 @@ fn any(nodes: &[Node; 2], number: u32) -> NodeIntent {
 }
 
 #[test]
-fn each_successive_overlay_config_converges_in_a_single_apply() {
+fn applying_same_overlay_config_twice_makes_no_changes_the_second_time() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         for number in 1..=32 {
@@ -174,7 +174,7 @@ fn task_connect_and_disconnect_update_only_that_tasks_rules() {
 }
 
 #[test]
-fn backend_change_stored_as_delta_is_visible_to_other_readers() {
+fn incrementally_saved_service_backend_change_is_seen_when_state_is_reloaded() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let (node, mut desired) = (&nodes[0], with_services(&nodes, &nodes[0], 200));
@@ -295,7 +295,7 @@ fn removing_500_services_leaves_no_kernel_state() {
 }
 
 #[test]
-fn shim_disconnects_drained_task_without_reading_full_node_record() {
+fn disconnecting_task_removed_from_load_balancer_does_not_parse_node_json() {
     on_a_host(|| {
         let (_machine, nodes, _tasks) = running();
         let (node, drained) = (&nodes[0], Task { number: 3, node: 0, app: 6, ingress: 9, serving: false });
@@ -378,7 +378,7 @@ fn vxlan_port_conflict_error_names_the_other_tunnel() {
 
 /// Unrelated damage reveals whether a full scan took place.
 #[test]
-fn failed_overlay_is_retried_without_a_full_scan() {
+fn retrying_failed_overlay_setup_does_not_recheck_other_networks() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         let node = &nodes[0];
@@ -465,7 +465,7 @@ fn immediately_readded_backend_keeps_its_new_connections() {
 }
 
 #[test]
-fn overlay_address_counts_as_leased_only_for_its_assigned_container_and_node() {
+fn is_address_leased_is_true_only_for_container_and_node_assigned_the_overlay_ip() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS);

@@ -117,7 +117,7 @@ fn udp_flows_follow_mesh_port_to_another_service() {
 }
 
 #[test]
-fn host_forwards_to_new_task_target_port_immediately() {
+fn published_port_reaches_new_container_port_immediately_after_change() {
     on_a_host(|| {
         let (_machine, nodes) = wire();
         apply(&nodes, &TASKS[..1]);
@@ -255,7 +255,7 @@ fn udp_flows_follow_vip_to_another_service() {
 }
 
 #[test]
-fn routing_mesh_stays_balanced_when_a_port_is_published_on_nodes_before_tasks() {
+fn routing_mesh_spreads_requests_evenly_after_second_port_is_published() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let _servers = super::serve(&tasks);

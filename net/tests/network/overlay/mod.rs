@@ -656,7 +656,7 @@ fn overlay_setup_failures_are_reported_with_a_reason() {
 
 /// No single network causes the error, so skipping one cannot fix it.
 #[test]
-fn node_intent_with_vxlan_port_zero_is_rejected() {
+fn apply_node_rejects_vxlan_port_zero() {
     on_a_host(|| {
         let desired = NodeIntent { data_path_port: 0, ..NodeIntent::new("here", Ipv4Addr::LOCALHOST) };
         let refused = Machine::new().net.apply_node(&desired).unwrap_err().to_string();

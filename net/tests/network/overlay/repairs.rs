@@ -219,7 +219,7 @@ fn internal_ingress_network_gets_its_gateway_bridge() {
 }
 
 #[test]
-fn connections_to_a_drained_backend_are_reset_despite_a_failed_or_larger_network_update() {
+fn removing_backend_resets_its_connections_even_if_update_fails_or_has_other_changes() {
     on_a_host(|| {
         let (_machine, nodes, tasks) = running();
         let (node, client) = (&nodes[1], connect(&nodes[1], 3, &[(APP, app(10))]));
@@ -246,7 +246,7 @@ fn connections_to_a_drained_backend_are_reset_despite_a_failed_or_larger_network
 }
 
 #[test]
-fn halting_node_gives_up_on_stuck_network_lock_before_other_waiters() {
+fn drain_local_tasks_times_out_on_held_network_lock_while_other_callers_keep_waiting() {
     on_a_host(|| {
         let (_machine, nodes, _tasks) = running();
         let node = &nodes[0];
