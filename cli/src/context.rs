@@ -33,12 +33,12 @@ impl Node {
         if cgroup_parent.split('/').any(|part| part == "..") {
             bail!("invalid cgroup parent {cgroup_parent}: it must not lead out of the cgroup tree");
         }
-        let roots = Roots {
+        let root_dirs = Roots {
             root: to_absolute(&global_flags.root)?,
             run_root: to_absolute(&global_flags.run_root)?,
             cgroup_parent,
         };
-        Ok(Self { engine: Engine::new(roots).with_load_balancer(load_balancer_from_env()), log_level })
+        Ok(Self { engine: Engine::new(root_dirs).with_load_balancer(load_balancer_from_env()), log_level })
     }
 
     /// The global flags that make a child process of this binary use the same node.

@@ -29,8 +29,9 @@ pub(crate) fn reject_remote_target(command: &Command, run_root: &Path) -> Result
         return Ok(());
     }
     let read_env_var = |name: &str| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    let session = context::registry_environment().runtime_directory;
-    let socket_dirs = SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(session.as_deref());
+    let user_runtime_dir = context::registry_environment().runtime_directory;
+    let socket_dirs =
+        SOCKET_DIRECTORIES.into_iter().map(Path::new).chain([run_root]).chain(user_runtime_dir.as_deref());
     let context_lookups =
         Contexts { current: &defaults::current_docker_context, host_of: &defaults::host_of_docker_context };
     let list_sockets = || {
@@ -77,7 +78,8 @@ fn ignores_docker_host(command: &Command) -> bool {
     }
 }
 
-/// Makes a child skep process use this host, like its parent.
+/// Makes a child skep process operate on the local host, by removing the environment variables that select a remote host and selecting the
+/// default Docker context.
 pub(crate) fn force_local_target(command: &mut std::process::Command) {
     command.env_remove(skep_client::HOST_VARIABLE).env_remove(HOST).env(CONTEXT, DEFAULT_CONTEXT);
 }
@@ -92,7 +94,7 @@ struct Contexts<'a> {
 /// the configuration file.
 fn require_local_target(
     env_var: impl Fn(&str) -> Option<String>,
-    contexts: &Contexts<'_>,
+    docker_contexts: &Contexts<'_>,
     list_sockets: &dyn Fn() -> Vec<PathBuf>,
 ) -> Result<()> {
     let non_empty_var =
@@ -106,10 +108,10 @@ fn require_local_target(
         }
         return Ok(());
     }
-    let context_from_file = || Some(("docker's currentContext", (contexts.current)()?));
+    let context_from_file = || Some(("docker's currentContext", (docker_contexts.current)()?));
     let selected_context = non_empty_var(CONTEXT).map(|context| (CONTEXT, context)).or_else(context_from_file);
     let is_local_context =
-        |context: &str| (contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &list_sockets()));
+        |context: &str| (docker_contexts.host_of)(context).is_some_and(|host| is_local_socket(&host, &list_sockets()));
     if let Some((name, context)) = selected_context
         .filter(|(_, context)| !context.is_empty() && context != DEFAULT_CONTEXT && !is_local_context(context))
     {

@@ -106,17 +106,17 @@ pub(crate) async fn for_each_name_async(
     names: &[String],
     action: impl AsyncFn(&str) -> skep_engine::error::Result<()>,
 ) -> anyhow::Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     for name in names {
         match action(name).await {
             Ok(()) => crate::format::output::print_line(name)?,
             Err(error) => {
                 eprintln!("{}", to_printable_failure(&error.into()).message);
-                code = 1;
+                exit_code = 1;
             }
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Runs `action` on each name and prints its result. Continues after errors, and then returns exit code 1.
@@ -124,11 +124,11 @@ pub(crate) fn for_each_name<'a, T: AsRef<str> + 'a>(
     names: impl IntoIterator<Item = &'a T>,
     mut action: impl FnMut(&str) -> anyhow::Result<String>,
 ) -> anyhow::Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     for name in names {
-        code = code.max(print_outcome(action(name.as_ref()))?);
+        exit_code = exit_code.max(print_outcome(action(name.as_ref()))?);
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Like [`for_each_name`], with the same concurrency as the Docker CLI, so that a slow container does not delay the others.
@@ -141,9 +141,9 @@ pub(crate) fn for_each_name_parallel(
         names,
         CONCURRENCY,
         |name| action(name),
-        |result| {
+        |action_result| {
             if let Ok(previous_code) = exit_result {
-                exit_result = print_outcome(result).map(|code| code.max(previous_code));
+                exit_result = print_outcome(action_result).map(|code| code.max(previous_code));
             }
         },
     );

@@ -19,13 +19,13 @@ use crate::install::data_root;
 /// What a command requires when run by an unprivileged user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Requirement {
-    /// No requirements.
+    /// The command needs no state directories, namespaces or root privileges.
     Nothing,
     /// Per-user state directories.
     Place,
-    /// The user's own namespaces and containers.
+    /// The command works with containers, so it must enter the unprivileged user's rootless namespaces.
     Containers,
-    /// Real root.
+    /// The command needs root privileges on the host; root inside a user namespace is not enough.
     Root,
 }
 

@@ -30,7 +30,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::context;
 
-/// The name under which the agent reports that traces are lost.
+/// The key in the agent's list of failed features that reports a failure to export OpenTelemetry traces.
 pub(crate) const FEATURE: &str = "traces";
 /// The protocol for exporting traces.
 const PROTOCOL: &str = "http/protobuf";

@@ -52,14 +52,14 @@ pub(crate) fn parse_with_matches(argv: &[OsString]) -> Result<(Cli, ArgMatches),
 
 fn parse_with_full_tree(argv: &[OsString]) -> Result<(Cli, ArgMatches), UsageOutput> {
     let command = full_command_tree();
-    let matches =
+    let arg_matches =
         command.clone().try_get_matches_from(argv).map_err(|error| error_to_usage_output(&command, argv, &error))?;
-    if is_rollback_with_other_flags(&matches) {
+    if is_rollback_with_other_flags(&arg_matches) {
         let message = "other flags may not be combined with --rollback\n".to_owned();
         return Err(UsageOutput { message, is_requested: false, code: 1 });
     }
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error_to_usage_output(&command, argv, &error))?;
-    Ok((cli, matches))
+    let cli = Cli::from_arg_matches(&arg_matches).map_err(|error| error_to_usage_output(&command, argv, &error))?;
+    Ok((cli, arg_matches))
 }
 
 /// Fast path: parses with only the named subcommands built, as building the whole tree takes longer than many commands.
@@ -149,8 +149,8 @@ fn apply_pflag_style(command: Command) -> Command {
     let help_flag = Arg::new("help").long("help").action(ArgAction::Help).help("Print usage").display_order(usize::MAX);
     let mut command = command.disable_help_flag(true).args_override_self(true).arg(help_flag).next_display_order(0);
     let (about, long_about) = (command.get_about().cloned(), command.get_long_about().cloned());
-    // clap builds a deferred command's flags only now, and overwrites its description with the doc comment of their
-    // type.
+    // Rendering the usage forces clap to build the flags of a lazily defined subcommand. As a side effect, clap overwrites the subcommand's
+    // description with the doc comment of the flags struct, so restore the description afterwards.
     command.render_usage();
     command.about(Resettable::from(about)).long_about(Resettable::from(long_about)).mut_args(apply_pflag_style_to_arg)
 }
@@ -264,9 +264,10 @@ fn error_to_usage_output(root_command: &Command, argv: &[OsString], error: &clap
         }
         _ => describe_error(command, &path, error),
     };
-    let hint =
-        suggest_correction(root_command, command, &path, error).map(|hint| format!("\n{hint}")).unwrap_or_default();
-    UsageOutput { message: format!("{description}{hint}\n\n{help}\n"), is_requested: false, code: exit_code }
+    let correction_hint = suggest_correction(root_command, command, &path, error)
+        .map(|correction_hint| format!("\n{correction_hint}"))
+        .unwrap_or_default();
+    UsageOutput { message: format!("{description}{correction_hint}\n\n{help}\n"), is_requested: false, code: exit_code }
 }
 
 /// What the user may have meant by an unknown command or flag.
@@ -278,10 +279,10 @@ fn suggest_correction(root_command: &Command, command: &Command, path: &str, err
     };
     if let Some(name) = user_input.strip_prefix("--").and_then(|name| name.split('=').next()) {
         let global_flags = root_command.get_arguments().filter(|flag| flag.is_global_set());
-        let flags =
+        let long_flag_names =
             command.get_arguments().chain(global_flags).filter(|flag| !flag.is_hide_set()).filter_map(Arg::get_long);
-        let flag =
-            closest_match(name, flags).filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
+        let flag = closest_match(name, long_flag_names)
+            .filter(|_| unsupported_flag_message(path, &format!("--{name}")).is_none())?;
         return Some(format!("Did you mean --{flag}?"));
     }
     let suggestion = match (path, user_input.as_str()) {
@@ -458,7 +459,7 @@ mod tests {
 
     /// Every command, with as many words as it needs, and the ways of writing flags.
     #[test]
-    fn partial_command_tree_parses_like_the_full_tree() {
+    fn cli_parses_args_identically_with_partly_and_fully_built_clap_commands() {
         fn leaves(command: &Command, path: &str, lines: &mut Vec<String>) {
             let needed = command.get_positionals().filter(|positional| positional.is_required_set());
             let args =

@@ -1,7 +1,7 @@
 //! `agent`: runs this node's swarm agent in the foreground.
 //!
-//! `swarm init` and `swarm join` start it detached; systemd or the user starts it after a reboot. Containers do not
-//! depend on it: it may exit at any time, and the next agent adopts them.
+//! `swarm init` and `swarm join` start the agent in the background; after a reboot, systemd or the user starts it. Containers keep running
+//! whenever the agent exits, and the next agent process resumes managing them.
 
 mod api_child;
 mod systemd;
@@ -30,8 +30,8 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum watchdog timeout. With a shorter one, a healthy agent loop would count as stalled.
 const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
-/// Implements `skep agent`. `log` is dropped, which flushes it, before the agent exits or restarts.
-pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
+/// Implements `skep agent`. `log_flush_guard` is dropped, which flushes it, before the agent exits or restarts.
+pub(super) fn run_agent<L>(node: &Node, args: &Agent, log_flush_guard: L) -> Result<i32> {
     node.engine().require_root()?;
     let min_age = Duration::from_nanos(args.image_gc_min_age.unsigned_abs());
     let image_gc = ImageGcPolicy::new(args.image_gc_high, args.image_gc_low, min_age)
@@ -48,17 +48,17 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
     spawn_memory_trimmer(TRIM_INTERVAL);
     // An agent started by a skep command, not by systemd, has merely inherited `NOTIFY_SOCKET` and must not use it.
     let notify_socket = std::env::var_os("NOTIFY_SOCKET").filter(|_| !args.exit_when_idle);
-    let systemd = notify_socket
+    let systemd_notifier = notify_socket
         .as_deref()
         .and_then(|path| optional("systemd", Systemd::open(path).map(Arc::new).context("cannot use NOTIFY_SOCKET")));
-    let watchdog_timeout = start_watchdog(node, args, systemd.clone());
+    let watchdog_timeout = start_watchdog(node, args, systemd_notifier.clone());
     optional("API server upgrade", spawn_server_restart(binary_path.clone()));
     if args.api {
         optional(api_child::FEATURE, api_child::spawn_api_supervisor(node, args));
     } else if args.api_group.is_some() || args.api_mode.is_some() {
         bail!("--api-group and --api-mode require --api");
     }
-    let ready_notifier = systemd.clone();
+    let ready_notifier = systemd_notifier.clone();
     let agent_options = AgentOptions {
         registries: Box::new(|| PullOptions::for_environment(&context::registry_environment())),
         time_scale: time_scale_from_env(),
@@ -69,18 +69,18 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log: L) -> Result<i32> {
         stays: args.api || notify_socket.is_some(),
         metrics: args.metrics.clone(),
         started: Box::new(move || {
-            if let Some(systemd) = ready_notifier {
-                systemd.notify_ready(watchdog_timeout);
+            if let Some(systemd_notifier) = ready_notifier {
+                systemd_notifier.notify_ready(watchdog_timeout);
             }
         }),
     };
     let exit_reason = context::run_on_agent_runtime(async {
         Ok(node.engine().serve_swarm_with_image_gc(agent_options, binary_path.clone(), image_gc).await?)
     })?;
-    if let Some(systemd) = systemd {
-        systemd.stop_watchdog();
+    if let Some(systemd_notifier) = systemd_notifier {
+        systemd_notifier.stop_watchdog();
     }
-    drop(log);
+    drop(log_flush_guard);
     let binary_path = skep_engine::release::installed_binary(&binary_path);
     match exit_reason {
         AgentExit::Stopped => Ok(0),
@@ -110,14 +110,16 @@ fn start_watchdog(node: &Node, args: &Agent, systemd: Option<Arc<Systemd>>) -> O
     let default_timeout = systemd::unit_watchdog_timeout().unwrap_or_else(|| waiting::scaled(WATCHDOG_TIMEOUT));
     let configured_timeout =
         args.watchdog_timeout.as_deref().and_then(|text| optional("watchdog", parse_watchdog_timeout(text)));
-    let timeout =
-        configured_timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(default_timeout).max(WATCHDOG_TIMEOUT_MIN);
+    let watchdog_timeout = configured_timeout
+        .filter(|watchdog_timeout| !watchdog_timeout.is_zero())
+        .unwrap_or(default_timeout)
+        .max(WATCHDOG_TIMEOUT_MIN);
     let feed_watchdog = move || systemd.iter().for_each(|systemd| systemd.feed_watchdog());
     optional(
         "watchdog",
-        node.engine().start_agent_watchdog(timeout, feed_watchdog).context("cannot start its thread"),
+        node.engine().start_agent_watchdog(watchdog_timeout, feed_watchdog).context("cannot start its thread"),
     )?;
-    (configured_timeout != Some(Duration::ZERO)).then_some(timeout)
+    (configured_timeout != Some(Duration::ZERO)).then_some(watchdog_timeout)
 }
 
 fn parse_watchdog_timeout(text: &str) -> Result<Duration> {

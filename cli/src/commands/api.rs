@@ -1,7 +1,7 @@
 //! `api`: serves the Docker Engine API for this host, in the foreground.
 //!
-//! systemd, an agent or the user starts it; containers do not depend on it. With systemd socket activation, it exits
-//! when idle and is started again for the next client.
+//! The API server is started by systemd, the swarm agent or the user. Containers keep running without the server. With systemd socket
+//! activation, the server exits when idle and is started again for the next client.
 
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -151,8 +151,8 @@ fn tcp_client_policy(args: &Api) -> Result<TcpClients> {
 pub(super) fn resolve_socket_gid(requested_group: Option<&str>) -> Result<Option<u32>> {
     let group_file = fs::read_to_string("/etc/group").unwrap_or_default();
     let Some(name) = requested_group else { return Ok(find_gid(&group_file, DEFAULT_SOCKET_GROUP)) };
-    let number = name.parse().ok().or_else(|| find_gid(&group_file, name));
-    number.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
+    let group_id = name.parse().ok().or_else(|| find_gid(&group_file, name));
+    group_id.map(Some).with_context(|| format!("group {name} does not exist; create it with groupadd --system {name}"))
 }
 
 /// Looks up a group's GID in the contents of group(5).

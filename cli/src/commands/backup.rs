@@ -55,7 +55,7 @@ pub(super) fn local_repository(
         }
         Some(_) if flags.detach => bail!("--detach needs a backup target instead of --url"),
         Some(_) if flags.timeout.is_some() => bail!("--timeout needs a backup target instead of --url"),
-        files => Ok(files),
+        repo_files => Ok(repo_files),
     }
 }
 
@@ -140,12 +140,12 @@ fn list_targets(node: &Node, args: &Output) -> Result<i32> {
             "SwarmSchedule": target.swarm_snapshots.unwrap_or_default().schedule,
         })
     };
-    let list = List {
+    let table_layout = List {
         columns: &[("NAME", "Name"), ("URL", "URL"), ("SWARM SCHEDULE", "SwarmSchedule")],
         extra_columns: &[("PASSWORD", "Password"), ("CREDENTIALS", "Credentials")],
         rows: targets.into_iter().map(to_row).collect(),
     };
-    list.print(args.format.as_deref(), args.quiet.then_some("Name"))?;
+    table_layout.print(args.format.as_deref(), args.quiet.then_some("Name"))?;
     Ok(0)
 }
 

@@ -100,9 +100,9 @@ fn read_payload(kind: BlobKind, file: &str) -> Result<Data> {
 }
 
 fn create_secret_or_config(node: &Node, kind: BlobKind, spec: &BlobSpec) -> Result<i32> {
-    let id =
+    let created_id =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.create_blob(kind, spec).await?) })?;
-    output::print_line(id)?;
+    output::print_line(created_id)?;
     Ok(0)
 }
 
@@ -198,7 +198,7 @@ fn format_pretty(kind: BlobKind, secret_or_config: &Blob) -> String {
 fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Result<i32> {
     let request = ListBlobs { filters: filter::to_filters(&args.filter) };
     request.check()?;
-    let objects =
+    let secrets_or_configs =
         context::block_on_current_thread(async { Ok(node.engine().swarm().await?.list_blobs(kind, &request).await?) })?;
     let [id_column, name_column, created_column, updated_column] =
         [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt")];
@@ -208,7 +208,7 @@ fn list_secrets_or_configs(node: &Node, kind: BlobKind, args: &ListFlags) -> Res
         }
         BlobKind::Config => vec![id_column, name_column, created_column, updated_column],
     };
-    let rows = objects.iter().map(|object| build_table_row(kind, object)).collect();
+    let rows = secrets_or_configs.iter().map(|object| build_table_row(kind, object)).collect();
     let list = List { columns: &columns, extra_columns: &[("LABELS", "Labels")], rows };
     list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)

@@ -48,15 +48,16 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
                 node_usages.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
             // Omit the totals with `--format`, or a script that adds up the rows would count everything twice.
             if format.is_none() {
-                let cluster_totals =
-                    std::array::from_fn(|kind| node_usages.iter().map(|(_, usage)| usage.totals[kind]).sum());
+                let cluster_totals = std::array::from_fn(|object_type_index| {
+                    node_usages.iter().map(|(_, usage)| usage.totals[object_type_index]).sum()
+                });
                 totals.push(("(total)", cluster_totals));
             }
             let rows = totals.into_iter().flat_map(|(hostname, totals)| {
                 Kind::ALL
                     .into_iter()
                     .zip(totals)
-                    .map(move |(kind, totals)| with_node(summary_row(kind, totals), hostname))
+                    .map(move |(object_type_index, totals)| with_node(summary_row(object_type_index, totals), hostname))
             });
             let columns = [&[NODE_COLUMN][..], &SUMMARY_COLUMNS].concat();
             List { columns: &columns, extra_columns: &[], rows: rows.collect() }.print(format, None)?;
@@ -78,7 +79,7 @@ fn with_node(mut row: Value, hostname: &str) -> Value {
 
 /// One row of the `system df` summary table.
 fn summary_row(
-    kind: Kind,
+    object_type: Kind,
     Totals { active: active_count, total: total_count, reclaimable: reclaimable_bytes, size }: Totals,
 ) -> Value {
     let mut reclaimable_text = human::size(reclaimable_bytes as f64, 4);
@@ -86,7 +87,7 @@ fn summary_row(
         reclaimable_text.push_str(&format!(" ({}%)", reclaimable_bytes.saturating_mul(100) / size));
     }
     json!({
-        "Type": match kind {
+        "Type": match object_type {
             Kind::Image => "Images",
             Kind::Container => "Containers",
             Kind::Volume => "Local Volumes",

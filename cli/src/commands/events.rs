@@ -117,7 +117,7 @@ impl EventFormat {
 
     /// Prints an event. Returns false if the reader has closed the pipe.
     fn print_event(&self, event: &Message) -> Result<bool> {
-        let text = match self {
+        let formatted_event = match self {
             Self::Line => printable::line(&format_event_line(event, &local_time_zone())),
             Self::Json => printable::json(&serde_json::to_string(event)?),
             Self::Template(template) => {
@@ -126,7 +126,7 @@ impl EventFormat {
             }
         };
         let mut stdout_lock = std::io::stdout().lock();
-        match stdout_lock.write_all(format!("{text}\n").as_bytes()).and_then(|()| stdout_lock.flush()) {
+        match stdout_lock.write_all(format!("{formatted_event}\n").as_bytes()).and_then(|()| stdout_lock.flush()) {
             Err(failure) if failure.kind() == ErrorKind::BrokenPipe => Ok(false),
             write_result => Ok(write_result.map(|()| true)?),
         }
@@ -135,9 +135,9 @@ impl EventFormat {
 
 /// The event's fields, under the names that templates use.
 fn event_template_fields(event: &Message) -> Value {
-    let Message { status, id, from, kind, action, actor, scope, time, time_nano } = event;
+    let Message { status, id, from: from_image, kind, action, actor, scope, time, time_nano } = event;
     json!({
-        "Status": status, "ID": id, "From": from, "Type": kind, "Action": action, "Actor": actor, "Scope": scope,
+        "Status": status, "ID": id, "From": from_image, "Type": kind, "Action": action, "Actor": actor, "Scope": scope,
         "Time": time, "TimeNano": time_nano,
     })
 }

@@ -224,7 +224,7 @@ fn format_swarm(swarm: &Value) -> String {
 }
 
 fn format_proxy(proxy: &Value) -> String {
-    let mut text = String::new();
+    let mut proxy_section = String::new();
     for (title, field, default) in [
         ("Proxy", "Enabled", Some("off")),
         (" HTTP Port", "HTTPPort", Some("80")),
@@ -249,13 +249,13 @@ fn format_proxy(proxy: &Value) -> String {
             Value::Bool(is_on) => if *is_on { "on" } else { "off" }.to_owned(),
             Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
             Value::String(value) => value.clone(),
-            other => other.to_string(),
+            other_value => other_value.to_string(),
         });
-        text.extend(
+        proxy_section.extend(
             value.as_deref().filter(|value| !value.is_empty()).or(default).map(|value| format!("  {title}: {value}\n")),
         );
     }
-    text
+    proxy_section
 }
 
 #[cfg(test)]

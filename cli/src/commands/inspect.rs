@@ -26,19 +26,19 @@ pub(super) fn print_objects(
     format: Option<&str>,
     object: impl Fn(&str) -> Result<Value>,
 ) -> Result<i32> {
-    let mut objects = Vec::new();
-    let mut code = 0;
+    let mut inspected_objects = Vec::new();
+    let mut exit_code = 0;
     for name in names {
         match object(name) {
-            Ok(object) => objects.push(object),
+            Ok(object) => inspected_objects.push(object),
             Err(error) => {
                 eprintln!("{}", failure::to_printable_failure(&error).message);
-                code = 1;
+                exit_code = 1;
             }
         }
     }
-    output::print_inspect_output(&objects, format)?;
-    Ok(code)
+    output::print_inspect_output(&inspected_objects, format)?;
+    Ok(exit_code)
 }
 
 fn find_any_object(node: &Node, name: &str, args: &Inspect) -> Result<Value> {

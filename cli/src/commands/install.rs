@@ -31,15 +31,15 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
         return Ok(0);
     }
     require_root()?;
-    let root = environment::configured_roots()?.root;
-    data_root::require_usable(&root)?;
+    let data_root_dir = environment::configured_roots()?.root;
+    data_root::require_usable(&data_root_dir)?;
     let install_layout = Layout::detect_on_host(prefix)?;
     let mut install_state = State::lock_and_load()?;
     let units_moved = install_files(&install_layout, args)?;
     install_state.create_settings_template()?;
     install_state.record.no_firewall |= args.no_firewall;
     install_state.save()?;
-    data_root::require_mounts(&root)?;
+    data_root::require_mounts(&data_root_dir)?;
     data_root::remove_purge_record()?;
     let remedy = "exempt skep-agent in its override_rc, or it may restart all managers at once";
     warn_if_step_failed("configure needrestart", needrestart::exempt_units().context(remedy));
@@ -70,7 +70,7 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
         ensure!(install_layout.is_packaged(), "the files are installed, but {message}");
         eprintln!("WARNING: {message}");
     } else {
-        data_root::warn_of_other_roots(&root, &node.engine().roots().root);
+        data_root::warn_of_other_roots(&data_root_dir, &node.engine().roots().root);
         warn_if_step_failed(
             "close the unused swarm ports",
             node.engine().close_unused_swarm_ports().map_err(Into::into),

@@ -35,9 +35,9 @@ fn send(
 
 fn list_services(node: &Node, args: &List) -> Result<i32> {
     let (node_reports, errors) = send(node, args.all_nodes, LogArchiveRequest::List)?;
-    let mut rows = Vec::new();
+    let mut table_rows = Vec::new();
     for (hostname, report) in node_reports {
-        rows.extend(report.services.iter().map(|service| {
+        table_rows.extend(report.services.iter().map(|service| {
             let is_damaged = service.oldest.task_id.is_empty();
             let oldest_log_age =
                 (!is_damaged).then(|| human::format_time_ago(service.oldest.created, Timestamp::now()));
@@ -59,7 +59,7 @@ fn list_services(node: &Node, args: &List) -> Result<i32> {
         ("OLDEST", "Oldest"),
         ("SIZE", "Size"),
     ];
-    output::List { columns, extra_columns: &[], rows }.print(args.format.as_deref(), None)?;
+    output::List { columns, extra_columns: &[], rows: table_rows }.print(args.format.as_deref(), None)?;
     Ok(print_node_errors(&errors))
 }
 

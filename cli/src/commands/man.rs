@@ -23,7 +23,7 @@ pub(super) fn write_man_pages(args: &system::Man) -> Result<i32> {
 
 /// The file name and the content of every man page.
 pub(crate) fn generate_man_pages() -> io::Result<Vec<(String, Vec<u8>)>> {
-    // The `help` command would only repeat the pages.
+    // Generate no man page for the `help` subcommand, because it would only duplicate the other commands' man pages.
     let mut command_tree = usage::full_command_tree().mut_subcommand("help", |help| help.hide(true));
     // Gives each command the name of its page: skep-service-create.
     command_tree.build();

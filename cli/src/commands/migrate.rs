@@ -55,7 +55,7 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
 
 /// Applies the steps of a migration from Docker in order, continuing after errors.
 async fn apply_plan(node: &Node, docker: &Docker, migration_plan: &Plan) -> Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     for migration_step in migration_plan.steps() {
         for item in &migration_step {
             output::print_line(format!("Bringing {} {}", item.kind.word(), item.name))?;
@@ -67,11 +67,11 @@ async fn apply_plan(node: &Node, docker: &Docker, migration_plan: &Plan) -> Resu
             Ok(warnings) => print_warnings(&warnings),
             Err(error) => {
                 eprintln!("{}", failure::to_printable_failure(&error.into()).message);
-                code = 1;
+                exit_code = 1;
             }
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 fn plan_table(migration_plan: &Plan) -> List<'static> {

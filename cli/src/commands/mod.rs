@@ -64,28 +64,28 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     if is_server || matches!(command, Command::Remote(_)) {
         disable_core_dumps();
     }
-    let level =
+    let effective_log_level =
         logging::resolve_log_level(cli.log_level.as_deref(), cli.debug, if is_server { "info" } else { "error" });
     if let Command::Remote(args) = &command {
         return match &args.socket {
             Some(socket) => remote::run_client_command(socket, cli.global),
-            None => remote::serve(&Node::new(&cli.global, level)?),
+            None => remote::serve(&Node::new(&cli.global, effective_log_level)?),
         };
     }
     rootless::apply_user_directories(&command, &mut cli.global)?;
     docker_host::reject_remote_target(&command, &cli.global.run_root)?;
-    let node = Node::new(&cli.global, level.clone())?;
+    let node = Node::new(&cli.global, effective_log_level.clone())?;
     rootless::check_run_root(&command, node.engine().roots())?;
-    let _presence = rootless::enter_rootless_namespaces(&command, node.engine().roots())?;
+    let _rootless_namespace_lock = rootless::enter_rootless_namespaces(&command, node.engine().roots())?;
     skep_common::waiting::set_time_scale(agent::time_scale_from_env().unwrap_or(1.0));
     if !is_server && !matches!(command, Command::Dashboard(_) | Command::Ui(_)) {
         skep_common::waiting::set_printer(|subject| eprintln!("Waiting for {subject}..."));
     }
     if let Command::Agent(agent) = &command {
-        let log = logging::init_agent_logging(&level, agent.log_file.as_deref())?;
+        let log = logging::init_agent_logging(&effective_log_level, agent.log_file.as_deref())?;
         return agent::run_agent(&node, agent, log);
     }
-    logging::init_stderr_logging(&level)?;
+    logging::init_stderr_logging(&effective_log_level)?;
     // The preferences of the manager's root account are not those of a remote user.
     if !remote::is_active() {
         defaults::fill_unset_flags(&mut command)?;

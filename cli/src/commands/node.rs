@@ -122,7 +122,7 @@ pub(crate) fn inspect_json(node: &Node, name: &str) -> Result<Value> {
 }
 
 fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     let mut swarm_nodes = Vec::new();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -131,7 +131,7 @@ fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
                 Ok(swarm_node) => swarm_nodes.push(swarm_node),
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error.into()).message);
-                    code = 1;
+                    exit_code = 1;
                 }
             }
         }
@@ -146,7 +146,7 @@ fn inspect_nodes(node: &Node, args: &Inspect) -> Result<i32> {
             args.format.as_deref(),
         )?;
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 fn format_node_pretty(node: &SwarmNode) -> String {

@@ -44,18 +44,18 @@ fn retry_orders(node: &Node, args: Retry) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let hosts = if args.all { swarm.hosts_with_failed_orders().await? } else { args.hosts };
-        let mut code = 0;
+        let mut exit_code = 0;
         for host in hosts {
             match swarm.retry_certificate(&host).await {
                 Ok(()) => output::print_line(&host)?,
                 Err(error) if error.kind() == skep_engine::ErrorKind::NotFound => {
                     eprintln!("Error: {error}");
-                    code = 1;
+                    exit_code = 1;
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(code)
+        Ok(exit_code)
     })
 }
 
@@ -67,15 +67,15 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
     );
     let mut options = RenewKeys::default();
     (options.hosts, options.revoke, options.new_account) = (args.hosts, args.revoke, args.new_account);
-    let mut code = 0;
+    let mut exit_code = 0;
     let mut print_outcome = |name: &str, outcome| match (&outcome, args.all) {
         (KeyOutcome::NotRevocable, _) | (KeyOutcome::InSecret(_), true) => eprintln!("WARNING: {name}: {outcome}"),
         (KeyOutcome::Failed(_) | KeyOutcome::InSecret(_), _) => {
             eprintln!("Error: {name}: {outcome}");
-            code = 1;
+            exit_code = 1;
         }
         // A failed write to stdout must not stop the command between revoking a certificate and renewing it.
-        _ => code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
+        _ => exit_code |= i32::from(output::print_line(format!("{name}: {outcome}")).is_err()),
     };
     let route_list = context::block_on(async {
         let swarm = node.engine().swarm().await?;
@@ -86,7 +86,7 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
     for warning in &route_list.warnings {
         eprintln!("WARNING: {warning}");
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 fn print_access_log(node: &Node, args: &Logs) -> Result<()> {

@@ -110,16 +110,16 @@ fn load_stacks(inputs: &Inputs) -> Result<Option<Vec<Service>>> {
 fn default_stack_name(files: &str) -> String {
     let name_candidates =
         files.split(',').take(1).flat_map(|path| path.rsplit('/')).filter_map(|part| part.split('.').next());
-    let mut names =
+    let mut non_generic_names =
         name_candidates.filter(|name| !["compose", "docker-compose", "stack", "docker-stack"].contains(name));
-    names.find(|name| stacks::check_name(name).is_ok()).unwrap_or("stack").to_ascii_lowercase()
+    non_generic_names.find(|name| stacks::check_name(name).is_ok()).unwrap_or("stack").to_ascii_lowercase()
 }
 
-fn sources(inputs: &Inputs) -> Sources<'_> {
+fn sources(input_flags: &Inputs) -> Sources<'_> {
     Sources {
-        service: inputs.traefik_service.as_deref(),
-        static_file: inputs.traefik_static.as_deref(),
-        dynamic_paths: &inputs.traefik_dynamic,
+        service: input_flags.traefik_service.as_deref(),
+        static_file: input_flags.traefik_static.as_deref(),
+        dynamic_paths: &input_flags.traefik_dynamic,
         named: &read_named,
         host: &read_on_host,
     }
@@ -141,7 +141,7 @@ fn read_on_host(path: &str) -> Result<Entry, String> {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Entry::Missing)
         }
-        result => result.map_err(|error| error.to_string()),
+        read_result => read_result.map_err(|error| error.to_string()),
     }
 }
 

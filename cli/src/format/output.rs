@@ -28,8 +28,8 @@ impl List<'_> {
     /// Prints the list. With `-q`, prints only the field `id_field`.
     pub(crate) fn print(&self, format: Option<&str>, id_field: Option<&str>) -> Result<()> {
         let text = match (id_field, non_empty_format(format)) {
-            (Some(field), None) => {
-                self.rows.iter().map(|row| format!("{}\n", printable::line(&field_as_text(row, field)))).collect()
+            (Some(id_column), None) => {
+                self.rows.iter().map(|row| format!("{}\n", printable::line(&field_as_text(row, id_column)))).collect()
             }
             (_, None | Some("table")) => self.render_default_table(),
             (_, Some("json")) => self
@@ -50,9 +50,9 @@ impl List<'_> {
 
     fn render_default_table(&self) -> String {
         let header = self.columns.iter().map(|(title, _)| (*title).to_owned()).collect();
-        let rows =
+        let table_rows =
             self.rows.iter().map(|row| self.columns.iter().map(|(_, field)| field_as_text(row, field)).collect());
-        table::format_aligned_rows(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
+        table::format_aligned_rows(&std::iter::once(header).chain(table_rows).collect::<Vec<_>>())
     }
 
     /// The rows with their fields sorted alphabetically. Inspect output keeps its own order.
@@ -68,12 +68,13 @@ impl List<'_> {
 
     fn render_with_template(&self, format: &str) -> Result<String> {
         let template = template::compile(format, Data::Row).map_err(|error| anyhow!(error))?;
-        let mut text = String::new();
+        let mut rendered_output = String::new();
         for row in self.sorted_rows() {
-            text.push_str(&render_for_stdout(&row, |row| template.render_row(row)).map_err(|error| anyhow!(error))?);
-            text.push('\n');
+            rendered_output
+                .push_str(&render_for_stdout(&row, |row| template.render_row(row)).map_err(|error| anyhow!(error))?);
+            rendered_output.push('\n');
         }
-        Ok(text)
+        Ok(rendered_output)
     }
 
     fn render_template_as_table(&self, format: &str) -> Result<String> {
@@ -101,7 +102,7 @@ pub(crate) fn clear_for_redraw(format: Option<&str>) -> Result<()> {
     if non_empty_format(format).is_none() { print_verbatim("\x1b[H\x1b[2J") } else { Ok(()) }
 }
 
-/// Removes the field that backs a row's template method.
+/// Removes the internal `Label` field from an output row. That field exists only so that `--format` templates can call `{{.Label "key"}}`.
 pub(crate) fn strip_template_method_field(mut row: Value) -> Value {
     if let Some(fields) = row.as_object_mut() {
         fields.shift_remove(template::METHOD);
@@ -124,14 +125,14 @@ pub(crate) fn print_inspect_output(objects: &[Value], format: Option<&str>) -> R
         Some("json") => print_json(Value::Array(objects.to_vec())),
         Some(format) => {
             let template = template::compile(format, Data::Object).map_err(|error| anyhow!(error))?;
-            let mut text = String::new();
+            let mut rendered_output = String::new();
             for object in objects {
-                text.push_str(
+                rendered_output.push_str(
                     &render_for_stdout(object, |object| template.render(object)).map_err(|error| anyhow!(error))?,
                 );
-                text.push('\n');
+                rendered_output.push('\n');
             }
-            print_verbatim(&text)
+            print_verbatim(&rendered_output)
         }
     }
 }
@@ -171,7 +172,7 @@ pub(crate) fn print_verbatim(text: &str) -> Result<()> {
     use std::io::Write;
     match std::io::stdout().lock().write_all(text.as_bytes()).and_then(|()| std::io::stdout().lock().flush()) {
         Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        result => Ok(result?),
+        write_result => Ok(write_result?),
     }
 }
 

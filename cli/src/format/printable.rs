@@ -1,6 +1,7 @@
 //! Keeps text from images, nodes and servers from controlling the terminal.
 //!
-//! Tables, [`super::output`], the log and this crate's `eprintln!` pass through here, so commands need not clean what they print.
+//! Table formatting, [`super::output`], the logger and this crate's `eprintln!` all use this module to filter terminal control characters.
+//! Individual commands therefore do not need to sanitize their output.
 
 use std::io::{self, Write};
 
@@ -24,8 +25,8 @@ pub(crate) fn is_control(character: char) -> bool {
 }
 
 /// Replaces each control character with a space.
-pub(crate) fn line(text: &str) -> String {
-    text.replace(is_control, " ")
+pub(crate) fn line(untrusted_text: &str) -> String {
+    untrusted_text.replace(is_control, " ")
 }
 
 /// Like [`line()`], but keeps tabs and line endings.
@@ -47,12 +48,12 @@ pub(crate) fn json(json_text: &str) -> String {
 }
 
 /// Sanitizes all strings and keys of a JSON value.
-pub(crate) fn value(data: &Value, sanitize: fn(&str) -> String) -> Value {
-    match data {
+pub(crate) fn value(json_value: &Value, sanitize: fn(&str) -> String) -> Value {
+    match json_value {
         Value::String(text) => sanitize(text).into(),
         Value::Array(items) => items.iter().map(|item| value(item, sanitize)).collect(),
         Value::Object(fields) => fields.iter().map(|(key, field)| (sanitize(key), value(field, sanitize))).collect(),
-        other => other.clone(),
+        non_string_scalar => non_string_scalar.clone(),
     }
 }
 
@@ -62,8 +63,12 @@ pub(crate) fn template<E>(
     is_terminal: bool,
     render: impl Fn(&Value) -> Result<String, E>,
 ) -> Result<String, E> {
-    let text = render(data)?;
-    if !is_terminal || lines(&text) == text { Ok(text) } else { render(&value(data, lines)) }
+    let rendered_output = render(data)?;
+    if !is_terminal || lines(&rendered_output) == rendered_output {
+        Ok(rendered_output)
+    } else {
+        render(&value(data, lines))
+    }
 }
 
 /// Applies [`lines`] to each write, which must consist of whole characters.

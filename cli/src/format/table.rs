@@ -24,18 +24,18 @@ fn align(width_min: usize, rows: &[Vec<String>]) -> String {
         longest_cell.map_or(0, |longest_cell| (longest_cell + PADDING).max(width_min))
     };
     let widths: Vec<usize> = (0..columns).map(measure_column).collect();
-    let mut text = String::new();
+    let mut aligned_table = String::new();
     for row in rows {
         for (column, cell) in row.iter().enumerate() {
-            text.push_str(cell);
+            aligned_table.push_str(cell);
             if column + 1 < row.len() {
                 let padding = widths[column].saturating_sub(cell_char_count(cell));
-                text.extend(std::iter::repeat_n(' ', padding));
+                aligned_table.extend(std::iter::repeat_n(' ', padding));
             }
         }
-        text.push('\n');
+        aligned_table.push('\n');
     }
-    text
+    aligned_table
 }
 
 /// Tab-separated lines, aligned. They keep the control characters of the user's template.

@@ -1,5 +1,5 @@
-//! What a data root outside /var/lib/skep needs on the host: checks before its use, units that wait for its mount, and a record for `apt
-//! purge`.
+//! Supports a data directory outside `/var/lib/skep`. This module validates the directory before use, makes skep's systemd units wait until
+//! it is mounted, and records its path for `apt purge`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,8 +27,8 @@ pub(crate) fn require_usable(root: &Path) -> Result<()> {
         let mount_point = mount_point.display();
         bail!("the data root {name} needs {mount_point}, which is not mounted: mount it, or remove it from /etc/fstab");
     }
-    let is_docker_root =
-        root.join("volumes/metadata.db").is_file() && ["engine-id", "image"].iter().any(|it| root.join(it).exists());
+    let is_docker_root = root.join("volumes/metadata.db").is_file()
+        && ["engine-id", "image"].iter().any(|docker_entry_name| root.join(docker_entry_name).exists());
     ensure!(
         !is_docker_root,
         "{name} is Docker's data root, and skep would delete Docker's containers in it: choose another directory \
@@ -56,18 +56,18 @@ pub(crate) fn require_host_roots(roots: &Roots) -> Result<()> {
 }
 
 /// A mount point in `/etc/fstab` that the data root needs but that is not mounted. The units would wait for it.
-fn missing_mount(root: &Path) -> Option<PathBuf> {
+fn missing_mount(data_root: &Path) -> Option<PathBuf> {
     // While a system image is built, its fstab describes another machine.
     if !systemd::is_systemd_running() {
         return None;
     }
-    let resolved_root = real_path(root);
+    let resolved_root = real_path(data_root);
     fstab_mount_points()
         .into_iter()
         .filter(|mount_point| {
-            [root, &resolved_root]
+            [data_root, &resolved_root]
                 .iter()
-                .any(|root| root.starts_with(mount_point) || is_mountable_entry(mount_point, root))
+                .any(|data_root| data_root.starts_with(mount_point) || is_mountable_entry(mount_point, data_root))
         })
         .find(|mount_point| is_unmounted(&real_path(mount_point)))
 }
@@ -96,9 +96,9 @@ fn is_unmounted(mount_point: &Path) -> bool {
         && files::mounts_in_tree(mount_point).is_ok_and(|mount_points| mount_points.iter().all(|it| it != mount_point))
 }
 
-/// Makes the systemd units wait for the file system of `root`. They always wait for the file system of the default data root.
-pub(crate) fn require_mounts(root: &Path) -> Result<()> {
-    let Some(content) = drop_in(root) else { return remove_drop_ins() };
+/// Makes the systemd units wait for the file system of `data_root`. They always wait for the file system of the default data root.
+pub(crate) fn require_mounts(data_root: &Path) -> Result<()> {
+    let Some(content) = drop_in(data_root) else { return remove_drop_ins() };
     for path in drop_in_paths() {
         files::make_directory_for_all(&path.with_file_name(""))?;
         files::replace(&path, content.as_bytes(), 0o644, Durability::Durable)?;
@@ -117,11 +117,12 @@ pub(crate) fn remove_drop_ins() -> Result<()> {
 
 /// Reports a data root that was changed after the last installation.
 pub(crate) fn diagnose() -> Result<Vec<Finding>> {
-    let root = environment::configured_roots()?.root;
+    let data_root = environment::configured_roots()?.root;
     let is_outdated = environment::is_host_root()
         && state::is_installed()
-        && drop_in_paths().any(|path| fs::read_to_string(path).ok() != drop_in(&root));
-    let problem = format!("the systemd units are not set up to wait for the mount of the data root {}", root.display());
+        && drop_in_paths().any(|path| fs::read_to_string(path).ok() != drop_in(&data_root));
+    let problem =
+        format!("the systemd units are not set up to wait for the mount of the data root {}", data_root.display());
     Ok(Vec::from_iter(is_outdated.then(|| Finding::new(problem, "run `skep system install`"))))
 }
 
@@ -146,9 +147,9 @@ pub(crate) fn warn_of_other_roots(configured_root: &Path, command_root: &Path) {
     }
 }
 
-pub(crate) fn record_for_purge(root: &Path) -> Result<()> {
-    let root: PathBuf = root.components().collect();
-    Ok(files::replace(Path::new(PURGE_RECORD), root.as_os_str().as_bytes(), 0o600, Durability::Durable)?)
+pub(crate) fn record_for_purge(data_root: &Path) -> Result<()> {
+    let data_root: PathBuf = data_root.components().collect();
+    Ok(files::replace(Path::new(PURGE_RECORD), data_root.as_os_str().as_bytes(), 0o600, Durability::Durable)?)
 }
 
 pub(crate) fn remove_purge_record() -> Result<()> {
@@ -159,12 +160,12 @@ fn drop_in_paths() -> impl Iterator<Item = PathBuf> {
     systemd::SERVICES.into_iter().map(|unit| format!("/etc/systemd/system/{unit}.d/10-data-root.conf").into())
 }
 
-/// The drop-in with `RequiresMountsFor=` for `root`, if one is needed. It also lists the resolved path, because systemd does not follow
+/// The drop-in with `RequiresMountsFor=` for `data_root`, if one is needed. It also lists the resolved path, because systemd does not follow
 /// symbolic links in that setting.
-fn drop_in(root: &Path) -> Option<String> {
-    let mut paths = BTreeSet::from([root.to_owned(), real_path(root)]);
+fn drop_in(data_root: &Path) -> Option<String> {
+    let mut paths = BTreeSet::from([data_root.to_owned(), real_path(data_root)]);
     let mut entries = fstab_mount_points();
-    entries.retain(|mount_point| paths.iter().any(|root| is_mountable_entry(mount_point, root)));
+    entries.retain(|mount_point| paths.iter().any(|data_root| is_mountable_entry(mount_point, data_root)));
     paths.extend(entries);
     paths.remove(&Roots::default().root);
     let escape_unit_path =

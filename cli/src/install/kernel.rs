@@ -57,9 +57,11 @@ fn apply_sysctls() -> Result<()> {
         }
         lines.extend(non_comment_lines(BRIDGE_SYSCTLS));
     }
-    let keys: Vec<String> =
+    let sysctl_prefix_args: Vec<String> =
         lines.iter().filter_map(|line| line.split(' ').next()).map(|key| format!("--prefix={key}")).collect();
-    Tool::find_or_fail("systemd-sysctl")?.run_for_stdout(&keys.iter().map(String::as_str).collect::<Vec<_>>()).map(drop)
+    Tool::find_or_fail("systemd-sysctl")?
+        .run_for_stdout(&sysctl_prefix_args.iter().map(String::as_str).collect::<Vec<_>>())
+        .map(drop)
 }
 
 pub(crate) fn remove_bridge_settings() -> Result<()> {

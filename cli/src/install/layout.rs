@@ -44,7 +44,8 @@ impl Layout {
         Self { root: destdir.to_owned(), prefix: prefix.unwrap_or(Path::new(LOCAL_PREFIX)).to_owned() }
     }
 
-    /// Returns the package's layout if a package is installed. Otherwise, the layout is at `prefix` or where this binary is installed.
+    /// Determines where skep's files are installed on this host. An installed distribution package takes precedence, then `prefix`. Without
+    /// either, the package prefix is used if the running binary is there, and the default prefix otherwise.
     pub(crate) fn detect_on_host(prefix: Option<&Path>) -> Result<Self> {
         let (current_exe, package_prefix) = (context::current_binary()?, Path::new(PACKAGE_PREFIX));
         let current_prefix =
@@ -110,7 +111,8 @@ impl Layout {
         self.write_manifest(&new_manifest)
     }
 
-    /// Writes the entries. A failure below `share` is only a warning on a live host, but an error when building a package.
+    /// Writes the installation's files and symlinks. A failure to write manual pages or shell completions (under `PREFIX/share`) is only a
+    /// warning when installing on this host, but an error when building a package.
     fn write_entries(&self, entries: &BTreeMap<PathBuf, Entry>) -> Result<()> {
         let mut docs_result = Ok(());
         for (path, entry) in entries {

@@ -10,7 +10,8 @@ const FILE: &str = "/etc/needrestart/conf.d/skep.conf";
 const DIRECTORIES: [&str; 2] = ["/etc/needrestart/conf.d", "/etc/needrestart"];
 const CONTENT: &str = include_str!("data/needrestart.conf");
 
-/// Writes the exemption for skep's units, even on hosts where needrestart may only be installed later. An existing file is kept.
+/// Writes a needrestart configuration file that excludes skep's systemd units from automatic restarts, unless the file exists. On
+/// Debian-based hosts it is written even if needrestart is absent, because needrestart may be installed later.
 pub(crate) fn exempt_units() -> Result<()> {
     let path_exists = |path: &str| fs::symlink_metadata(path).is_ok();
     if (path_exists("/etc/debian_version") || path_exists("/etc/needrestart")) && !path_exists(FILE) {

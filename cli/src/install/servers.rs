@@ -1,7 +1,7 @@
 //! Restarts the API servers that still run a binary which an upgrade has replaced.
 //!
-//! A server never becomes idle while a client follows its events, and an outdated server drops the settings that it does not know. Servers
-//! are found through `/proc`, because those of earlier versions keep no record of themselves.
+//! An API server that runs the old binary must be restarted: it drops settings that it does not know, and it never becomes idle while a
+//! client streams events. The server processes are found by scanning `/proc`, because earlier versions do not record that they are running.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -35,7 +35,8 @@ struct OutdatedServer {
     is_respawned: bool,
 }
 
-/// Restarts this user's servers that `binary` supersedes. Returns a warning for each one that keeps running.
+/// Restarts the current user's API servers whose executable has been replaced by `binary`. Returns a warning for each server that still
+/// runs the old executable.
 pub(crate) fn restart_outdated(binary: &Path) -> Result<Vec<String>> {
     let binary = fs::canonicalize(binary)?;
     let pids = fs::read_dir("/proc")?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -66,9 +67,9 @@ impl OutdatedServer {
         arguments.iter().find(|argument| *argument == "api" || *argument == "dashboard")?;
         let (command, is_respawned) = match parse_command_line(&arguments).ok()?.command? {
             Command::Api(api) => {
-                let is_on_demand =
+                let uses_dial_stdio =
                     matches!(&api.listen[..], [Address::Unix(path)] if path.ends_with(DIAL_STDIO_SOCKET));
-                ("api", api.listen_stdin || api.agent.is_some() || is_on_demand)
+                ("api", api.listen_stdin || api.agent.is_some() || uses_dial_stdio)
             }
             Command::Dashboard(_) => ("dashboard", false),
             _ => return None,

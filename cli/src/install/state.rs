@@ -43,9 +43,9 @@ impl State {
         files::make_directory_for_all(Path::new(SETTINGS_DIRECTORY))?;
         let lock = FileLock::exclusive_within(Path::new(LOCK_FILE), LOCK_TIMEOUT, || true)?;
         let lock = lock.with_context(|| format!("another installation holds {LOCK_FILE}: wait for it, or end it"))?;
-        let record = files::load(&record_path());
-        let record = record.with_context(|| format!("repair or delete {}", record_path().display()))?;
-        Ok(Self { record: record.unwrap_or_default(), _lock: lock })
+        let install_record = files::load(&record_path());
+        let install_record = install_record.with_context(|| format!("repair or delete {}", record_path().display()))?;
+        Ok(Self { record: install_record.unwrap_or_default(), _lock: lock })
     }
 
     pub(crate) fn save(&self) -> Result<()> {
@@ -74,7 +74,7 @@ impl State {
             files::remove_replaced(&record_path())?;
         }
         files::remove_file(Path::new(LOCK_FILE))?;
-        // The directory stays if it contains settings.
+        // Remove `/etc/skep` only if it is empty. The error is ignored, because the directory may still contain the operator's settings.
         fs::remove_dir(SETTINGS_DIRECTORY).ok();
         Ok(())
     }

@@ -29,8 +29,8 @@ pub(crate) fn is_systemd_running() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Enables the units at the first installation. If the unit files have `moved`, recreates the symlinks of the enabled units.
-pub(crate) fn enable_units(install_state: &mut State, moved: bool) -> Result<()> {
+/// Enables the units at the first installation. If the unit files have `unit_files_moved`, recreates the symlinks of the enabled units.
+pub(crate) fn enable_units(install_state: &mut State, unit_files_moved: bool) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in ENABLED {
         let is_masked = std::fs::read_link(Path::new("/etc/systemd/system").join(unit))
@@ -39,7 +39,7 @@ pub(crate) fn enable_units(install_state: &mut State, moved: bool) -> Result<()>
             continue;
         }
         if !install_state.record.units_enabled
-            || (moved && systemctl.exits_successfully(&["is-enabled", "--quiet", unit]))
+            || (unit_files_moved && systemctl.exits_successfully(&["is-enabled", "--quiet", unit]))
         {
             systemctl.run_for_stdout(&["reenable", unit])?;
         }

@@ -14,9 +14,9 @@ pub(super) struct Tool(PathBuf);
 impl Tool {
     pub(super) fn find_in_path(name: &str) -> Option<Self> {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let directories =
+        let search_dirs =
             std::env::split_paths(&path).filter(|it| it.is_absolute()).chain(DIRECTORIES.map(PathBuf::from));
-        directories.map(|directory| directory.join(name)).find(|path| path.is_file()).map(Self)
+        search_dirs.map(|directory| directory.join(name)).find(|path| path.is_file()).map(Self)
     }
 
     pub(super) fn find_or_fail(name: &str) -> Result<Self> {

@@ -22,7 +22,7 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
     let mut file = FileTarget { name: None, uid: default_owner_id(), gid: default_owner_id(), mode: Some(0o444) };
     let (mut name, mut on_change, mut kind) = (String::new(), None, None);
     let fields = csv::split_csv_fields(text)?;
-    let has_key = |key: &str| {
+    let has_option = |key: &str| {
         fields
             .iter()
             .filter_map(|field| field.split_once('='))
@@ -32,21 +32,21 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
         [bare_name] if !bare_name.contains('=') => name.clone_from(bare_name),
         fields => {
             for (index, field) in fields.iter().enumerate() {
-                if index == 0 && !field.contains('=') && has_key("type") {
+                if index == 0 && !field.contains('=') && has_option("type") {
                     name.clone_from(field);
                     continue;
                 }
                 let key_value = field.split_once('=').filter(|(key, _)| !key.is_empty());
-                let (key, value) =
+                let (key, option_value) =
                     key_value.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"))?;
                 match key.to_ascii_lowercase().as_str() {
-                    "source" | "src" => value.clone_into(&mut name),
-                    "target" => file.name = Some(value.to_owned()),
-                    "type" => kind = Some(value.to_owned()),
-                    "uid" => file.uid = Some(value.to_owned()),
-                    "gid" => file.gid = Some(value.to_owned()),
-                    "on-change" => on_change = Some(value.to_owned()),
-                    "mode" => file.mode = Some(parse_file_mode(value)?),
+                    "source" | "src" => option_value.clone_into(&mut name),
+                    "target" => file.name = Some(option_value.to_owned()),
+                    "type" => kind = Some(option_value.to_owned()),
+                    "uid" => file.uid = Some(option_value.to_owned()),
+                    "gid" => file.gid = Some(option_value.to_owned()),
+                    "on-change" => on_change = Some(option_value.to_owned()),
+                    "mode" => file.mode = Some(parse_file_mode(option_value)?),
                     _ => return Err(format!("invalid field in {object_kind} request: {key}")),
                 }
             }
@@ -55,7 +55,7 @@ fn parse_reference(text: &str, object_kind: &str) -> Result<(String, FileReferen
     if name.is_empty() {
         return Err("source is required".to_owned());
     }
-    if kind.as_deref() == Some("env") && ["uid", "gid", "mode"].into_iter().any(has_key) {
+    if kind.as_deref() == Some("env") && ["uid", "gid", "mode"].into_iter().any(has_option) {
         return Err("uid, gid and mode apply to files: remove them, or type=env".to_owned());
     }
     file.name = file.name.filter(|target| !target.is_empty()).or_else(|| Some(name.clone()));

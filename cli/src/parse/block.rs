@@ -36,7 +36,7 @@ fn split_device_and_value(text: &str) -> Result<(&str, &str), String> {
     match text.split_once(':') {
         None | Some(("", _)) => Err(format!("bad format: {text}")),
         Some((path, _)) if !path.starts_with("/dev/") => Err(format!("bad format for device path: {text}")),
-        Some(parts) => Ok(parts),
+        Some(device_and_value) => Ok(device_and_value),
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn split_csv_fields(line: &str) -> Result<Vec<String>, String> {
             '"' if field.is_empty() => in_quotes = true,
             '"' => return Err("parse error: bare \" in non-quoted field".to_owned()),
             ',' if !in_quotes => fields.push(std::mem::take(&mut field)),
-            other => field.push(other),
+            literal_char => field.push(literal_char),
         }
     }
     if in_quotes {

@@ -40,9 +40,9 @@ pub(crate) fn parse_gpu_request(text: &str) -> Result<DeviceRequest, String> {
 fn parse_gpu_count(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),
-        number => {
-            number.parse().map_err(|_| format!("invalid count ({number}): value must be either \"all\" or an integer"))
-        }
+        count_text => count_text
+            .parse()
+            .map_err(|_| format!("invalid count ({count_text}): value must be either \"all\" or an integer")),
     }
 }
 

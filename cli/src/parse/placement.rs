@@ -27,7 +27,7 @@ impl AdvertisedFlags {
     /// The labels and resources that the node advertises from now on; those without a flag stay unchanged.
     pub(crate) fn parse_labels_and_resources(&self) -> Result<Advertised, String> {
         let drop_empty_values =
-            |texts: &[String]| texts.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
+            |flag_values: &[String]| flag_values.iter().filter(|text| !text.is_empty()).cloned().collect::<Vec<_>>();
         let labels =
             drop_empty_values(&self.label).iter().map(|text| env::parse_label(text)).collect::<Result<Vec<_>, _>>()?;
         let resources = drop_empty_values(&self.node_generic_resource)

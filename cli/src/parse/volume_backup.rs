@@ -28,7 +28,7 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
         let (key, value) = field.split_once('=').ok_or_else(|| {
             format!("invalid field '{field}': use key=value, or \"key=value\" with the quotes if the value has commas")
         })?;
-        let count =
+        let parse_count =
             || value.parse::<u32>().map(Some).map_err(|_| format!("invalid {key} {value:?}: use a whole number"));
         let to_shell_command = || (!value.is_empty()).then(|| ["/bin/sh", "-c", value].map(str::to_owned).to_vec());
         match key.to_ascii_lowercase().as_str() {
@@ -36,12 +36,12 @@ pub(crate) fn parse_volume_backup(text: &str) -> Result<VolumeBackup, String> {
             "target" => value.clone_into(&mut backup.target),
             "schedule" => backup.schedule = Some(value.to_owned()),
             "time-zone" => backup.time_zone = Some(value.to_owned()),
-            "keep-last" => backup.keep.get_or_insert_default().last = count()?,
-            "keep-hourly" => backup.keep.get_or_insert_default().hourly = count()?,
-            "keep-daily" => backup.keep.get_or_insert_default().daily = count()?,
-            "keep-weekly" => backup.keep.get_or_insert_default().weekly = count()?,
-            "keep-monthly" => backup.keep.get_or_insert_default().monthly = count()?,
-            "keep-yearly" => backup.keep.get_or_insert_default().yearly = count()?,
+            "keep-last" => backup.keep.get_or_insert_default().last = parse_count()?,
+            "keep-hourly" => backup.keep.get_or_insert_default().hourly = parse_count()?,
+            "keep-daily" => backup.keep.get_or_insert_default().daily = parse_count()?,
+            "keep-weekly" => backup.keep.get_or_insert_default().weekly = parse_count()?,
+            "keep-monthly" => backup.keep.get_or_insert_default().monthly = parse_count()?,
+            "keep-yearly" => backup.keep.get_or_insert_default().yearly = parse_count()?,
             "consistency" => backup.consistency = Some(value.to_owned()),
             "pre-hook" => backup.pre_hook = to_shell_command(),
             "post-hook" => backup.post_hook = to_shell_command(),

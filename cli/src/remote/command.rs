@@ -27,7 +27,7 @@ pub(crate) fn run_client_command(socket_name: &str, global_flags: Global) -> Res
     let client_args: Vec<String> = message::receive(&parent)?;
     let arguments: Vec<OsString> = ["skep".to_owned()].into_iter().chain(client_args).map(OsString::from).collect();
     let (cli, matches) = match usage::parse_with_matches(&arguments) {
-        Ok(parsed) => parsed,
+        Ok(parsed_args) => parsed_args,
         Err(usage_error) => return Ok(usage_error.print()),
     };
     let command = ParsedCommand::new(&matches);

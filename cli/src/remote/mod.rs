@@ -1,4 +1,5 @@
-//! `--host`: hands a command to [`skep_client`], and is the manager's end of that connection.
+//! Implements `--host`, which runs a command on a remote swarm manager. The local CLI passes the command to [`skep_client`]; this module
+//! also contains the server side, which runs on the manager.
 //!
 //! `skep remote` ([`server`]) runs the command in a child process ([`command`]). There, whatever would read the user's files or
 //! variables requests them from the client ([`requests`]), or is refused ([`policy`]).

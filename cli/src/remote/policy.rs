@@ -35,7 +35,8 @@ const ALLOWED: &[&str] = &[
 ];
 /// Rejected for remote clients, because `node add` would use the manager's SSH keys.
 const NODE_ADD: &str = "node add";
-/// Any command with one of these flags works on the swarm, not on one host.
+/// Flags that make a command act on the swarm instead of a single host. A remote client may run an otherwise host-local command if it sets
+/// one of them.
 const SWARM_FLAGS: [&str; 2] = ["all_nodes", "to_host"];
 /// Flags that are rejected because they would name files on the manager. This also rules out a repository's `--url`, which requires
 /// `--password-file`.
@@ -50,12 +51,12 @@ pub(super) struct ParsedCommand<'a> {
 
 impl<'a> ParsedCommand<'a> {
     pub(super) fn new(mut matches: &'a ArgMatches) -> Self {
-        let mut names = Vec::new();
+        let mut subcommand_names = Vec::new();
         while let Some((name, sub_matches)) = matches.subcommand() {
-            names.push(name);
+            subcommand_names.push(name);
             matches = sub_matches;
         }
-        Self { path: names.join(" "), matches }
+        Self { path: subcommand_names.join(" "), matches }
     }
 
     pub(super) fn check(&self) -> Result<()> {
@@ -90,19 +91,19 @@ impl<'a> ParsedCommand<'a> {
     }
 
     /// Whether a flag is on the command line, and is not a switch that is turned off.
-    pub(super) fn is_set(&self, id: &str) -> bool {
-        self.has(id)
-            && self.matches.value_source(id) == Some(ValueSource::CommandLine)
-            && !matches!(self.matches.try_get_one::<bool>(id), Ok(Some(false)))
+    pub(super) fn is_set(&self, arg_id: &str) -> bool {
+        self.has(arg_id)
+            && self.matches.value_source(arg_id) == Some(ValueSource::CommandLine)
+            && !matches!(self.matches.try_get_one::<bool>(arg_id), Ok(Some(false)))
     }
 
     /// Whether a flag has a value. A boolean flag always has one, even if it is not on the command line.
-    fn has(&self, id: &str) -> bool {
-        self.matches.try_contains_id(id).unwrap_or(false)
+    fn has(&self, arg_id: &str) -> bool {
+        self.matches.try_contains_id(arg_id).unwrap_or(false)
     }
 
-    fn is_dash(&self, id: &str) -> bool {
-        matches!(self.matches.try_get_one::<String>(id), Ok(Some(value)) if value == "-")
+    fn is_dash(&self, arg_id: &str) -> bool {
+        matches!(self.matches.try_get_one::<String>(arg_id), Ok(Some(value)) if value == "-")
     }
 }
 
@@ -128,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_policy_rejects_host_local_commands_and_flags_by_name() {
+    fn remote_cli_rejects_local_only_commands_and_flags_and_names_them_in_the_error() {
         for line in ["stack up -c a s", "volume prune --all-nodes", "push --to-host x", "service cp a:/b -"] {
             ParsedCommand::new(&parse(line)).check().unwrap();
         }

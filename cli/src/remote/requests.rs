@@ -1,5 +1,6 @@
-//! The user's files, variables, credentials and ports. Under `--host` they are the client's, and each request is a connection to
-//! the parent process, which relays it.
+//! Gives commands access to the user's files, environment variables, credentials and ports. With `--host`, the command runs on a manager
+//! while those resources are on the client's machine. Each access then connects to the parent `skep remote` process, which relays the
+//! request to the client.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;

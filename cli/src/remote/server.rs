@@ -107,10 +107,10 @@ fn run_session(
     }
     let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
     // The client closes the connection when it has all the output.
-    let is_complete = is_connected
+    let is_output_delivered = is_connected
         && message::send(control_stream, &code).is_ok()
         && events.iter().any(|event| matches!(event, Event::Disconnected));
-    Ok(i32::from(!is_complete))
+    Ok(i32::from(!is_output_delivered))
 }
 
 /// Passes the client's events on until the command has exited, and ends the command when the client is gone.

@@ -121,8 +121,9 @@ impl Console {
         self.screen.pending_bytes() > 0
     }
 
-    /// The descriptors to poll. A side is not read until its previous data has been written. Once the process has
-    /// `has_exited`, only its output matters.
+    /// Returns the file descriptors to poll for relaying between the user's terminal and the container's pseudo-terminal. Neither is read
+    /// again until its buffered data has been written to the other. If `has_exited` is true, only the process's remaining output is
+    /// relayed.
     fn fds_to_poll<'a>(&'a self, stdin: BorrowedFd<'a>, has_exited: bool) -> Vec<(Source, BorrowedFd<'a>, PollFlags)> {
         let mut poll_entries = Vec::new();
         if !has_exited && !self.typed.is_empty() {

@@ -175,7 +175,7 @@ impl Client {
         let events = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
         Ok(poll_entries
             .iter()
-            .map(|(source, ..)| *source)
+            .map(|(event_source, ..)| *event_source)
             .zip(events)
             .filter(|(_, events)| !events.is_empty())
             .collect())
@@ -239,7 +239,7 @@ impl Client {
             return None;
         }
         let (bytes, should_detach) = match &mut self.detach {
-            Some(keys) => keys.scan_input(&buffer[..count]),
+            Some(detach_keys) => detach_keys.scan_input(&buffer[..count]),
             None => (buffer[..count].to_vec(), false),
         };
         Input::Stdin(&bytes).encode(&mut self.waiting);

@@ -51,7 +51,8 @@ impl KeyDecoder {
         !self.waiting.is_empty()
     }
 
-    /// Ends a pending sequence after no more input has arrived.
+    /// Flushes an incomplete terminal escape sequence once no further input has arrived. A lone ESC byte is returned as the Escape key; any
+    /// other partial sequence is discarded.
     pub(super) fn finish_incomplete_sequence(&mut self) -> Option<Key> {
         let pending_bytes = std::mem::take(&mut self.waiting);
         (pending_bytes.as_slice() == [ESCAPE]).then_some(Key::Escape)

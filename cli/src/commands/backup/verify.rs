@@ -73,11 +73,11 @@ fn verify_on_this_host(node: &Node, args: Verify, files: &RepositoryFiles) -> Re
 /// Parses values of the form `[VOLUME:]PATH` into mount paths, keyed by volume name.
 fn parse_mounts(values: &[String], default_volume: &str) -> Result<BTreeMap<String, String>> {
     let mut mounts = BTreeMap::new();
-    for value in values {
-        let (volume, path) = value.split_once(':').unwrap_or((default_volume, value));
+    for mount_spec in values {
+        let (volume, path) = mount_spec.split_once(':').unwrap_or((default_volume, mount_spec));
         ensure!(
             skep_common::names::check_volume_name(volume).is_ok() && path.starts_with('/') && !path.contains(':'),
-            "invalid --mount {value:?}: use an absolute path in the container, or VOLUME:PATH"
+            "invalid --mount {mount_spec:?}: use an absolute path in the container, or VOLUME:PATH"
         );
         ensure!(mounts.insert(volume.to_owned(), path.to_owned()).is_none(), "--mount names volume {volume} twice");
     }

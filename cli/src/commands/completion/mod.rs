@@ -22,7 +22,7 @@ const NO_SPACE: u8 = 2;
 /// Directive: do not fall back to file name completion.
 const NO_FILES: u8 = 4;
 
-/// The placeholder for the command name in the scripts.
+/// The placeholder in the shell completion script templates that is replaced with the name of the command to complete.
 const NAME_PLACEHOLDER: &str = "NAME";
 
 /// Implements `skep completion`.

@@ -30,7 +30,7 @@ pub(super) fn list_names(object_kinds: &'static [Kind], flags: &[String]) -> Vec
     if object_kinds.is_empty() {
         return Vec::new();
     }
-    let Some((node, _presence)) = open_node(flags) else { return Vec::new() };
+    let Some((node, _rootless_namespace_lock)) = open_node(flags) else { return Vec::new() };
     let deadline = Instant::now() + LIST_TIMEOUT;
     let (sender, receiver) = mpsc::channel();
     // The listing thread is not joined. After a timeout, it ends when the process exits.

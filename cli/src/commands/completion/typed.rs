@@ -64,9 +64,9 @@ pub(super) struct Candidate {
 pub(super) struct CandidateSources {
     /// Completion candidates that are known without querying the engine.
     pub fixed: Vec<Candidate>,
-    /// Kinds of existing objects whose names are candidates.
+    /// The object types (containers, images, services and so on) whose existing names are offered as shell completions.
     pub names: &'static [Kind],
-    /// The suffix appended to each object name.
+    /// Text appended to each container, image or other object name that is offered as a shell completion.
     pub suffix: &'static str,
     /// Whether file paths are candidates.
     pub files: bool,
@@ -218,16 +218,16 @@ impl LineParser {
             matches!(last_arg.get_action(), ArgAction::Append) && !last_arg.is_trailing_var_arg_set()
         };
         let next_positional = positionals.get(self.positionals).or_else(|| positionals.last().filter(is_repeatable));
-        let mut sources =
+        let mut completion_sources =
             next_positional.map(|positional| self.argument_value_candidates(positional)).unwrap_or_default();
         if self.positionals == 0 {
             let subcommands = self.command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-            sources.fixed.extend(subcommands.map(|subcommand| Candidate {
+            completion_sources.fixed.extend(subcommands.map(|subcommand| Candidate {
                 text: subcommand.get_name().to_owned(),
                 description: subcommand.get_about().map(ToString::to_string).unwrap_or_default(),
             }));
         }
-        sources
+        completion_sources
     }
 
     fn argument_value_candidates(&self, argument: &Arg) -> CandidateSources {
@@ -270,7 +270,8 @@ fn sources_for_flag(subcommand: &str, flag_name: &str, value_name: &str) -> Cand
     match flag_name {
         "config" | "config-add" | "config-rm" => CandidateSources::names(&[Kind::Config]),
         "image" => CandidateSources::names(&[Kind::Image]),
-        // For `build`, these flags do not name skep objects.
+        // In `skep build`, `--network` and `--secret` do not refer to existing networks and secrets, so do not offer those names as
+        // completions.
         "config-from" | "network" | "network-add" | "network-rm" if subcommand != "build" => {
             CandidateSources::names(&[Kind::Network])
         }

@@ -45,7 +45,7 @@ pub(super) fn build_project_images(node: &Node, project: &Project, args: &Build)
 
 /// Implements `skep compose pull`.
 pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
         let Some(service @ Service { image: Some(image), .. }) = project.services.get(key) else { continue };
         let platform = PlatformChoice::read(service.platform.as_deref())?;
@@ -64,10 +64,10 @@ pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -
             eprintln!("WARNING: the image of {key} has to be built, by `skep compose build {key}`: {reason}");
         } else {
             eprintln!("{reason}");
-            code = i32::from(!args.ignore_pull_failures);
+            exit_code = i32::from(!args.ignore_pull_failures);
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Builds or pulls the images of `services`, as their pull policies require.
@@ -129,12 +129,12 @@ fn effective_pull_policy(node: &Node, image: &str, policy: ImagePolicy) -> Resul
 fn build_service_image(
     node: &Node,
     project: &Project,
-    key: &str,
+    service_key: &str,
     build: &model::Build,
     extra_flags: &[String],
 ) -> Result<()> {
-    let argv = build_flags(project, key, build)?.into_iter().chain(extra_flags.iter().cloned());
-    print_warnings(multi_platform_warning(project, key, build).as_slice());
+    let argv = build_flags(project, service_key, build)?.into_iter().chain(extra_flags.iter().cloned());
+    print_warnings(multi_platform_warning(project, service_key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
     let inline_dockerfile = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
     let argv = argv.chain(inline_dockerfile.iter().map(|file| format!("--file={}", file.path().display())));
@@ -145,11 +145,11 @@ fn build_service_image(
             cli.command.as_mut().map_or(Ok(()), defaults::fill_unset_flags)?;
             match cli.command {
                 Some(Command::Build(args)) => image::build::build_image(node, &args).map(drop),
-                _ => bail!("service {key:?} cannot be built"),
+                _ => bail!("service {service_key:?} cannot be built"),
             }
         }
         Err(usage_error) => {
-            bail!("service {key:?} cannot be built: {}", usage_error.message.lines().next().unwrap_or_default())
+            bail!("service {service_key:?} cannot be built: {}", usage_error.message.lines().next().unwrap_or_default())
         }
     }
 }
@@ -171,18 +171,18 @@ fn select_build_platform<'a>(project: &'a Project, service_key: &str, build: &'a
 }
 
 /// Warns that only one image is built when the file lists several platforms.
-fn multi_platform_warning(project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
-    let selected_platform = select_build_platform(project, key, build).filter(|_| build.platforms.len() > 1)?;
+fn multi_platform_warning(compose_project: &Project, key: &str, build: &model::Build) -> Option<Warning> {
+    let selected_platform = select_build_platform(compose_project, key, build).filter(|_| build.platforms.len() > 1)?;
     let message = format!(
         "only the image for {selected_platform} is built: build others by `skep build --platform`, each with its own tag"
     );
-    Some(project.warning(&["services", key, "build", "platforms"], message))
+    Some(compose_project.warning(&["services", key, "build", "platforms"], message))
 }
 
 /// Converts a `build` section to flags of `skep build`.
-fn build_flags(project: &Project, key: &str, build: &model::Build) -> Result<Vec<String>> {
-    let flags = images::build_flags(project, key, build, select_build_platform(project, key, build))?;
-    Ok([vec![format!("--tag={}", service_image_name(project, key))], flags].concat())
+fn build_flags(project: &Project, service_key: &str, build: &model::Build) -> Result<Vec<String>> {
+    let flags = images::build_flags(project, service_key, build, select_build_platform(project, service_key, build))?;
+    Ok([vec![format!("--tag={}", service_image_name(project, service_key))], flags].concat())
 }
 
 #[cfg(test)]

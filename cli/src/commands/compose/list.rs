@@ -47,7 +47,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         to_row
     };
     let rows = containers.iter().map(to_row).collect();
-    let list = List {
+    let table_layout = List {
         columns: &[
             ("NAME", "Name"),
             ("IMAGE", "Image"),
@@ -60,7 +60,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         extra_columns: &[("STATE", "State"), ("HEALTH", "Health"), ("PROJECT", "Project"), ("CONTAINER ID", "ID")],
         rows,
     };
-    list.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
+    table_layout.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 
@@ -150,7 +150,7 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
     let (repository, tag) = name.unwrap_or(if now.is_some() { (NONE, NONE) } else { ("", "") });
     let platform = [image.os.as_str(), &image.architecture, image.variant.as_deref().unwrap_or_default()];
     let platform: Vec<&str> = platform.into_iter().filter(|part| !part.is_empty()).collect();
-    let (id, size, created_at) = match now {
+    let (image_id, size, created_at) = match now {
         None => (json!(image.id), json!(image.size), json!(image.created)),
         Some(now) => {
             let created_at = image.created.parse::<Timestamp>().ok().filter(|time| time.as_second() != NEVER_SECONDS);
@@ -160,7 +160,7 @@ fn image_row(container: &str, image: &Image, now: Option<Timestamp>) -> Value {
         }
     };
     json!({
-        "ID": id,
+        "ID": image_id,
         "ContainerName": container,
         "Repository": repository,
         "Tag": tag,
@@ -179,9 +179,9 @@ pub(super) fn print_published_port(node: &Node, flags: &ProjectFlags, args: &Por
         return port::print_published_ports(node, &OfContainer { container: member.container.id.clone(), port: None });
     };
     let ports = &member.container.ports;
-    let is_match =
+    let is_requested_port =
         |port: &&Published| port.private_port == container_port && port.kind.eq_ignore_ascii_case(&args.protocol);
-    let Some(address) = ports.iter().filter(is_match).find_map(port::published_address) else {
+    let Some(address) = ports.iter().filter(is_requested_port).find_map(port::published_address) else {
         let available_ports: BTreeSet<String> =
             ports.iter().map(|port| format!("{}/{}", port.private_port, port.kind)).collect();
         let available_ports = available_ports.into_iter().collect::<Vec<_>>().join(", ");

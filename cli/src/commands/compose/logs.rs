@@ -35,10 +35,10 @@ pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) ->
     let mut containers = list_service_containers(node, project, &args.services)?;
     containers.retain(|member| !member.is_one_off);
     context::block_on(async {
-        let names = LogPrinter::new(&containers, &args.lines);
+        let log_printer = LogPrinter::new(&containers, &args.lines);
         let mut entries = merge_logs(node.engine(), &containers, options).await?;
         while let Some((index, entry)) = entries.try_next().await? {
-            if !names.write_entry(index, &entry)? {
+            if !log_printer.write_entry(index, &entry)? {
                 break;
             }
         }
@@ -75,15 +75,15 @@ pub(super) struct LogPrinter {
 impl LogPrinter {
     pub(super) fn new(containers: &[Member], flags: &LineFlags) -> Self {
         let is_coloured = !flags.no_color && std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-        let names: Vec<String> =
+        let container_names: Vec<String> =
             containers.iter().map(|member| format!("{}-{}", member.service, member.number)).collect();
-        let name_width = names.iter().map(String::len).max().unwrap_or_default();
+        let name_width = container_names.iter().map(String::len).max().unwrap_or_default();
         let format_prefix = |(index, name): (usize, &String)| match (flags.no_log_prefix, is_coloured) {
             (true, _) => String::new(),
             (false, false) => format!("{name:name_width$}  | "),
             (false, true) => format!("\x1b[{}m{name:name_width$}  |\x1b[0m ", COLOURS[index % COLOURS.len()]),
         };
-        Self { prefixes: names.iter().enumerate().map(format_prefix).collect(), timestamps: flags.timestamps }
+        Self { prefixes: container_names.iter().enumerate().map(format_prefix).collect(), timestamps: flags.timestamps }
     }
 
     /// Writes one entry. Returns false if the reader has closed the pipe.

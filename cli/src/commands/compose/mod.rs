@@ -87,10 +87,11 @@ fn list_service_containers(node: &Node, project: &Project, services: &[String]) 
 /// The service's running container with this index, or its first one. Falls back to a one-off container of `compose
 /// run`.
 fn find_running_container<'a>(containers: &'a [Member], service: &str, index: Option<u64>) -> Result<&'a Member> {
-    let is_match = |member: &&Member| {
+    let is_requested_container = |member: &&Member| {
         member.is_running() && member.service == service && index.is_none_or(|index| member.number == index)
     };
-    let best_match = containers.iter().filter(is_match).min_by_key(|member| (member.is_one_off, member.number));
+    let best_match =
+        containers.iter().filter(is_requested_container).min_by_key(|member| (member.is_one_off, member.number));
     best_match.with_context(|| match index {
         Some(index) => format!("service {service:?} is not running container #{index}"),
         None => format!("service {service:?} is not running"),
@@ -203,7 +204,9 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     let project = project::load_to_manage(node, flags, &args.services)?;
     let list_containers = || -> Result<Vec<Member>> {
         let mut containers = list_service_containers(node, &project, &args.services)?;
-        containers.retain(|member| !member.is_one_off && project.services.contains_key(&member.service));
+        containers.retain(|project_container| {
+            !project_container.is_one_off && project.services.contains_key(&project_container.service)
+        });
         Ok(containers)
     };
     let mut containers = list_containers()?;
@@ -227,8 +230,8 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     }
     let options = RemoveContainer { force: args.force, volumes: args.volumes };
     context::block_on(async {
-        for member in &containers {
-            node.engine().remove_member(&project, member, options, &print_progress).await?;
+        for project_container in &containers {
+            node.engine().remove_member(&project, project_container, options, &print_progress).await?;
         }
         Ok(0)
     })

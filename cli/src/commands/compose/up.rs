@@ -81,7 +81,7 @@ async fn run_attached(
         project.services.get(&member.service).is_none_or(|definition| definition.attach != Some(false))
     };
     let attached_containers: Vec<Member> = containers.iter().filter(is_attached).cloned().collect();
-    let names = LogPrinter::new(&attached_containers, &args.lines);
+    let log_printer = LogPrinter::new(&attached_containers, &args.lines);
     let mut entries = merge_logs(engine, &attached_containers, options).await?;
     let mut pending_exits = FuturesUnordered::new();
     for member in &containers {
@@ -100,7 +100,7 @@ async fn run_attached(
             // All branches are cancel-safe: an item that is not taken stays in its stream.
             line = entries.try_next(), if !logs_ended => match line? {
                 Some((index, entry)) => {
-                    if !names.write_entry(index, &entry)? {
+                    if !log_printer.write_entry(index, &entry)? {
                         break;
                     }
                 }
@@ -127,7 +127,7 @@ async fn run_attached(
     stop_or_kill_containers(engine, project, &containers, args.timeout).await?;
     // Print the remaining log lines.
     while let Some((index, entry)) = entries.try_next().await? {
-        names.write_entry(index, &entry)?;
+        log_printer.write_entry(index, &entry)?;
     }
     // Collect the selected service's exit code if another container exited first.
     while let Some((member, exit_status)) = pending_exits.next().await {

@@ -26,9 +26,9 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
             io::Result::Ok((container_thread.join(), host_result))
         }),
         Direction::In { from, to, path } => thread::scope(|scope| {
-            let placement = if from == "-" { Placement::Within } else { Placement::Onto };
+            let extract_mode = if from == "-" { Placement::Within } else { Placement::Onto };
             let container_thread = thread::Builder::new().spawn_scoped(scope, move || {
-                let copy_result = runtime.copy_in(&to, &path, placement, Owner::OfArchive, &mut reader);
+                let copy_result = runtime.copy_in(&to, &path, extract_mode, Owner::OfArchive, &mut reader);
                 if copy_result.is_ok() {
                     // Drain what follows the archive, so that the writer gets no broken pipe.
                     io::copy(&mut reader, &mut io::sink()).ok();
@@ -141,14 +141,16 @@ pub(crate) fn archive_host_path(source_path: &str, flags: &CopyFlags, archive: i
 
 /// Prints the size and destination of the copy, unless the archive used stdin or stdout.
 pub(crate) fn print_copy_summary(direction: &Direction, flags: &CopyFlags, size: u64) {
-    let to = match direction {
-        Direction::Out { to, .. } if to == "-" => return,
+    let destination = match direction {
+        Direction::Out { to: destination, .. } if destination == "-" => return,
         Direction::In { from, .. } if from == "-" => return,
-        Direction::Out { to, .. } => std::path::absolute(to).map_or(to.clone(), |path| path.display().to_string()),
-        Direction::In { to, path, .. } => format!("{to}:{path}"),
+        Direction::Out { to: destination, .. } => {
+            std::path::absolute(destination).map_or(destination.clone(), |path| path.display().to_string())
+        }
+        Direction::In { to: destination, path, .. } => format!("{destination}:{path}"),
     };
     if !flags.quiet {
-        eprintln!("Successfully copied {} to {to}", human::size(size as f64, 3));
+        eprintln!("Successfully copied {} to {destination}", human::size(size as f64, 3));
     }
 }
 

@@ -14,11 +14,11 @@ pub(crate) fn exec_in_container(node: &Node, args: Exec) -> Result<i32> {
     let mut positionals = args.words.into_iter();
     let container = positionals.next().unwrap_or_default();
     let options = build_exec_options(&args.flags, positionals.collect())?;
-    let outcome = match args.flags.detach {
+    let exec_result = match args.flags.detach {
         true => node.runtime()?.exec_detached(&container, &options).map(|()| 0).map_err(anyhow::Error::from),
         false => exec_attached(node, &container, &options, args.flags.detach_keys),
     };
-    outcome.map_err(|error| {
+    exec_result.map_err(|error| {
         let code = error.downcast_ref::<skep_runtime::Error>().map(skep_runtime::Error::exit_code);
         to_exec_failure(&error, code)
     })

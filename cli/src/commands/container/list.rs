@@ -27,7 +27,7 @@ const COLUMNS: [Column; 7] = [
 
 /// Implements `skep ps`.
 pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
-    let limit = match (args.latest, args.last) {
+    let max_containers = match (args.latest, args.last) {
         (true, _) => Some(1),
         (false, last_count) => {
             last_count.and_then(|last_count| usize::try_from(last_count).ok()).filter(|last_count| *last_count > 0)
@@ -38,7 +38,7 @@ pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
     let omit_network_settings = args.list.format.is_none();
     let request = ListContainers {
         all: args.all,
-        limit,
+        limit: max_containers,
         size: include_size,
         brief: omit_network_settings,
         filters: filter::to_filters(&args.list.filter),

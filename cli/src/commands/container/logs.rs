@@ -41,7 +41,7 @@ pub(crate) fn print_container_logs(node: &Node, args: &Logs) -> Result<i32> {
         };
         match write_result {
             Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => return Ok(0),
-            result => result?,
+            io_result => io_result?,
         }
     }
     Ok(0)
@@ -63,7 +63,7 @@ pub(crate) fn write_prefixed_line(stream: LogStream, prefix: &str, content: &[u8
     };
     match write_result {
         Err(failure) if failure.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        result => Ok(result.map(|()| true)?),
+        io_result => Ok(io_result.map(|()| true)?),
     }
 }
 

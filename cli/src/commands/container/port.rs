@@ -25,12 +25,12 @@ pub(crate) fn print_published_ports(node: &Node, args: &Flags) -> Result<i32> {
     };
     let (number, protocol) = requested_port.split_once('/').unwrap_or((requested_port, "tcp"));
     let Ok(number) = number.parse::<u16>() else { bail!("Invalid port: {requested_port}") };
-    let mut has_match = false;
+    let mut found_port = false;
     for port in ports.iter().filter(|port| port.private_port == number && port.kind == protocol) {
         output::print_line(host_address(port))?;
-        has_match = true;
+        found_port = true;
     }
-    if !has_match {
+    if !found_port {
         bail!("No public port '{requested_port}' published for {}", args.container);
     }
     Ok(0)

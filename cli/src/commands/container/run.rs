@@ -33,12 +33,12 @@ pub(crate) fn run_container(node: &Node, args: Run) -> Result<i32> {
         return Err(Failure { message: "the input device is not a TTY".to_owned(), code: 1 }.into());
     }
     let attached_streams = streams_to_attach(&args.create, detach);
-    let result =
+    let run_result =
         create_from_flags(node, &args.create, &args.words, attached_streams, true).and_then(|container| match detach {
             true => run_detached(&container),
             false => run_attached(&container, &args, attached_streams),
         });
-    result.map_err(|error| failure::to_run_command_failure("run", &error))
+    run_result.map_err(|error| failure::to_run_command_failure("run", &error))
 }
 
 /// Implements `skep create`.

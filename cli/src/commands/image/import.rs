@@ -21,7 +21,7 @@ pub(crate) fn import_image(node: &Node, args: &Import) -> Result<i32> {
         platform: PlatformChoice::read(args.platform.as_deref())?,
     };
     let engine = node.engine();
-    let id = match args.source.as_str() {
+    let image_id = match args.source.as_str() {
         "-" => engine.import_image(&request, &mut io::stdin().lock())?,
         url if url.starts_with("https://") || url.starts_with("http://") => {
             let settings = RegistrySettings::for_environment(&context::registry_environment());
@@ -33,6 +33,6 @@ pub(crate) fn import_image(node: &Node, args: &Import) -> Result<i32> {
             engine.import_image(&request, &mut file)?
         }
     };
-    output::print_line(id)?;
+    output::print_line(image_id)?;
     Ok(0)
 }

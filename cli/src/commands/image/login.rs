@@ -78,7 +78,7 @@ fn renew_swarm_login(node: &Node, request: &Request, server: &str) {
         let renewal_future = async { node.engine().swarm().await?.renew_login(request, server).await };
         match renewal_future.await {
             Err(error) if error.kind() == ErrorKind::NotAManager => Ok(false),
-            outcome => Ok(outcome?),
+            renew_result => Ok(renew_result?),
         }
     });
     match renewal_result {
@@ -106,9 +106,9 @@ fn read_login_credentials(args: &Login, previous_username: Option<String>) -> Re
     let password = match (&args.password, reads_password_from_stdin(args)) {
         (Some(password), false) => password.clone(),
         (_, true) => {
-            let mut text = String::new();
-            std::io::stdin().read_to_string(&mut text).context("cannot read the password")?;
-            text.trim_end_matches(['\n', '\r']).to_owned()
+            let mut stdin_password = String::new();
+            std::io::stdin().read_to_string(&mut stdin_password).context("cannot read the password")?;
+            stdin_password.trim_end_matches(['\n', '\r']).to_owned()
         }
         (None, false) => prompt_on_terminal("Password: ", true)?,
     };

@@ -87,8 +87,8 @@ fn parse_image_reference(name: &str) -> Result<Reference> {
 
 /// Formats the first line of a pull, such as `latest: Pulling from library/nginx`.
 fn format_pull_heading(reference: &Reference) -> String {
-    let (version, text) = words::pull_started_message(reference);
-    format!("{version}: {text}")
+    let (tag_or_digest, text) = words::pull_started_message(reference);
+    format!("{tag_or_digest}: {text}")
 }
 
 fn canonical_image_name(reference: &Reference) -> String {

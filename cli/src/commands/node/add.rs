@@ -158,14 +158,16 @@ fn check_member(node: &Node, args: &Add, id: &str, role: Role, key: Option<&Rele
     let status = run_with_input(build_ssh_command(args, CHECK_MEMBER, &arguments), &key, &[])?;
     ensure!(status.code() != Some(SSH_FAILED), "ssh lost the connection to {}", args.destination.host);
     ensure!(status.success(), "{failure} (see above)");
-    let member =
-        list_members(node)?.into_iter().find(|member| member.id == id).context("the node was removed meanwhile")?;
-    if let Some(reason) = member.unready_reason() {
+    let swarm_node = list_members(node)?
+        .into_iter()
+        .find(|swarm_node| swarm_node.id == id)
+        .context("the node was removed meanwhile")?;
+    if let Some(reason) = swarm_node.unready_reason() {
         anyhow::bail!("{failure}: {reason}");
     }
-    let state = member.status.state.unwrap_or_default();
+    let state = swarm_node.status.state.unwrap_or_default();
     ensure!(state == "ready", "{failure}: its status is {state}. Run `skep info` there");
-    let reachability = member.manager_status.and_then(|status| status.reachability);
+    let reachability = swarm_node.manager_status.and_then(|status| status.reachability);
     ensure!(
         role == Role::Worker || reachability.as_deref() == Some("reachable"),
         "{failure}: the other managers do not reach it. Open its manager port (2377/tcp by default), and run `skep info` there"

@@ -43,8 +43,8 @@ where
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut text = String::new();
-        context.format_fields(Writer::new(&mut text), event)?;
+        let mut log_message = String::new();
+        context.format_fields(Writer::new(&mut log_message), event)?;
         let level = match *event.metadata().level() {
             Level::ERROR => "error",
             Level::WARN => "warning",
@@ -54,7 +54,7 @@ where
         writeln!(
             writer,
             "{}",
-            format_log_line(self.0, level, &text, &Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+            format_log_line(self.0, level, &log_message, &Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
         )
     }
 }

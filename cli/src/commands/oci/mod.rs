@@ -61,7 +61,7 @@ pub(crate) fn main(name: &'static str, argv: &[OsString]) -> i32 {
         return 1;
     }
     match dispatch(name, &oci_args, inherited_fds) {
-        Ok(code) => code,
+        Ok(exit_code) => exit_code,
         Err(error) => {
             let text = failure::format_error_chain(&error);
             // Container engines that call this OCI runtime read the reason for a failure from its log.
@@ -84,8 +84,8 @@ fn dispatch(name: &'static str, oci: &Oci, inherited_fds: Vec<RawFd>) -> Result<
         output::print(&usage::oci_command(name).render_help().to_string())?;
         return Ok(0);
     };
-    let root = std::path::absolute(&oci.root).context("cannot find the root directory")?;
-    let containers = Containers::new(root).with_inherited(inherited_fds);
+    let state_dir = std::path::absolute(&oci.root).context("cannot find the root directory")?;
+    let containers = Containers::new(state_dir).with_inherited(inherited_fds);
     match command {
         Command::Create(args) => run::create_container(&containers, args, oci.systemd_cgroup).context("create failed"),
         Command::Run(args) => run::run_container(&containers, args, oci.systemd_cgroup).context("run failed"),
@@ -185,11 +185,11 @@ fn stream_container_events(containers: &Containers, args: &Events) -> Result<i32
         if containers.state(&args.id).is_ok_and(|state| state.status == Status::Stopped) {
             return Ok(0);
         }
-        let now = containers.oom_kills(&args.id)?;
-        if now > oom_kill_count {
+        let current_oom_kills = containers.oom_kills(&args.id)?;
+        if current_oom_kills > oom_kill_count {
             print_json_line(&serde_json::json!({ "type": "oom", "id": args.id }))?;
         }
-        oom_kill_count = now;
+        oom_kill_count = current_oom_kills;
     }
 }
 

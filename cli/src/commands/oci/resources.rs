@@ -41,10 +41,10 @@ pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
 }
 
 fn read_resources_file(path: &Path) -> Result<Value> {
-    let mut text = String::new();
+    let mut resources_json = String::new();
     match path == Path::new("-") {
-        true => std::io::stdin().read_to_string(&mut text)?,
-        false => std::fs::File::open(path)?.read_to_string(&mut text)?,
+        true => std::io::stdin().read_to_string(&mut resources_json)?,
+        false => std::fs::File::open(path)?.read_to_string(&mut resources_json)?,
     };
-    Ok(serde_json::from_str(&text)?)
+    Ok(serde_json::from_str(&resources_json)?)
 }

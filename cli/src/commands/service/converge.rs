@@ -29,7 +29,8 @@ pub(crate) struct WaitOptions {
     pub quiet: bool,
     /// Whether the wait fails if the service update is rolled back.
     pub strict: bool,
-    /// A route that refuses connections is only a warning, since the command deploys nothing.
+    /// If true, an HTTP route whose backend refuses connections causes a warning instead of an error. Set by commands that deploy nothing
+    /// new, such as `service scale`.
     pub tolerates_refusal: bool,
     pub timeout: Option<Duration>,
     /// How long the wait may go without progress before it fails.
@@ -37,13 +38,13 @@ pub(crate) struct WaitOptions {
 }
 
 impl WaitOptions {
-    /// Creates the options for waiting on a service. With `strict`, the progress timeout has a default value.
-    pub(crate) fn new(quiet: bool, strict: bool, limits: &WaitLimits) -> Self {
-        let default_timeout = strict.then_some(PROGRESS_TIMEOUT_DEFAULT);
+    /// Creates the options for waiting on a service. With `fail_on_rollback`, the progress timeout has a default value.
+    pub(crate) fn new(quiet: bool, fail_on_rollback: bool, limits: &WaitLimits) -> Self {
+        let default_timeout = fail_on_rollback.then_some(PROGRESS_TIMEOUT_DEFAULT);
         let progress_timeout = limits.progress_timeout.map_or(default_timeout, positive_duration);
         Self {
             quiet,
-            strict,
+            strict: fail_on_rollback,
             tolerates_refusal: false,
             timeout: limits.timeout.and_then(positive_duration),
             progress_timeout,
@@ -71,10 +72,10 @@ impl WaitOptions {
     }
 }
 
-/// Completes when `limit` has elapsed. Never completes if `limit` is `None`.
-pub(crate) async fn expiry(limit: Option<Duration>) {
-    match limit {
-        Some(limit) => tokio::time::sleep(limit).await,
+/// Completes when `time_limit` has elapsed. Never completes if `time_limit` is `None`.
+pub(crate) async fn expiry(time_limit: Option<Duration>) {
+    match time_limit {
+        Some(time_limit) => tokio::time::sleep(time_limit).await,
         None => std::future::pending().await,
     }
 }
@@ -82,34 +83,34 @@ pub(crate) async fn expiry(limit: Option<Duration>) {
 /// Waits for the services with these IDs to converge, unless the command is detached. An explicit timeout overrides `detach`.
 pub(crate) async fn wait_unless_detached(
     swarm: &Swarm,
-    ids: &[String],
+    service_ids: &[String],
     detach: bool,
     options: WaitOptions,
 ) -> Result<()> {
     if detach && !options.requires_outcome() {
         return Ok(());
     }
-    wait_with_options(swarm, ids, ids, options).await
+    wait_with_options(swarm, service_ids, service_ids, options).await
 }
 
 /// Waits for each service in turn, until its tasks have run for the monitor period or its job is complete. A strict wait
 /// fails if one of `updated_ids` was rolled back.
 pub(crate) async fn wait_with_options(
     swarm: &Swarm,
-    ids: &[String],
+    service_ids: &[String],
     updated_ids: &[String],
     options: WaitOptions,
 ) -> Result<()> {
     let mut deadline = std::pin::pin!(expiry(options.timeout));
     let mut interrupt_signal = std::pin::pin!(tokio::signal::ctrl_c());
-    for id in ids {
-        let mut watchdog = Watchdog::new(swarm, id, options);
+    for service_id in service_ids {
+        let mut watchdog = Watchdog::new(swarm, service_id, options);
         tokio::select! {
-            result = follow_service(swarm, id, &mut watchdog, options.quiet) => result?,
+            result = follow_service(swarm, service_id, &mut watchdog, options.quiet) => result?,
             () = &mut deadline => return Err(watchdog.timeout_error().await),
             _ = &mut interrupt_signal => {
                 output::print_line(format!(
-                    "Operation continuing in background.\nUse `skep service ps {id}` to check progress."
+                    "Operation continuing in background.\nUse `skep service ps {service_id}` to check progress."
                 ))?;
                 ensure!(!options.requires_outcome(), "interrupted before the update was complete");
                 return Ok(());
@@ -121,8 +122,8 @@ pub(crate) async fn wait_with_options(
 
 async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
     let mut failures = Vec::new();
-    for id in ids {
-        let service = swarm.service(id).await?;
+    for service_id in ids {
+        let service = swarm.service(service_id).await?;
         let status = service.update_status.clone().unwrap_or_default();
         if status.state.is_some_and(|state| state.starts_with("rollback")) {
             let message = status.message.unwrap_or_default();
@@ -299,7 +300,7 @@ impl StatusLines {
     /// Prints a final message that belongs to no named line.
     pub(crate) fn print_final_message(&self, text: &str) {
         if !self.quiet {
-            // Write errors are ignored, as for the other lines.
+            // Ignore a failure to write the final message to stdout, as for all progress output.
             output::print_line(text).ok();
         }
     }
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn service_progress_numbers_task_lines_in_arrival_order_and_resets_on_scale_down() {
+    fn service_progress_assigns_display_rows_to_tasks_and_clears_them_on_scale_down() {
         let mut view = ConvergenceView::new(StatusLines { terminal: false, quiet: true, lines: Vec::new() });
         let tasks = |expected, slots: &[&str]| {
             let tasks = slots.iter().map(|slot| task(slot)).collect();

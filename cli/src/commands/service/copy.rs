@@ -12,7 +12,7 @@ use crate::context::{self, Node};
 pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
     let direction = parse_copy_direction(&args.source, &args.destination)?;
     let flags = args.flags.clone();
-    let size = context::block_on(async {
+    let copied_bytes = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(match direction.clone() {
             Direction::Out { from, path, to } => {
@@ -33,6 +33,6 @@ pub(crate) fn copy_task_files(node: &Node, args: &Copy) -> Result<i32> {
             }
         })
     })?;
-    print_copy_summary(&direction, &args.flags, size);
+    print_copy_summary(&direction, &args.flags, copied_bytes);
     Ok(0)
 }

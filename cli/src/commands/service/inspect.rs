@@ -13,7 +13,7 @@ use crate::format::output;
 
 /// Implements `skep service inspect`.
 pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     let (services, networks) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let mut found_services = Vec::new();
@@ -22,7 +22,7 @@ pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
                 Ok(service) => found_services.push(service),
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error).message);
-                    code = 1;
+                    exit_code = 1;
                 }
             }
         }
@@ -39,7 +39,7 @@ pub(crate) fn inspect_services(node: &Node, args: &Inspect) -> Result<i32> {
             args.format.as_deref(),
         )?;
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// The service as JSON with defaults filled in, as the Docker CLI requests it.

@@ -109,7 +109,9 @@ impl<'a> PrefixResolver<'a> {
     }
 
     fn format_task_name(&self, line: &ServiceLogLine) -> String {
-        let name_or_id = |map: &BTreeMap<String, String>, id: &str| map.get(id).map_or(id, String::as_str).to_owned();
+        let name_or_id = |names_by_id: &BTreeMap<String, String>, id: &str| {
+            names_by_id.get(id).map_or(id, String::as_str).to_owned()
+        };
         let slot = self.slots.get(&line.task_id).copied().unwrap_or_default();
         let service = name_or_id(&self.services, &line.service_id);
         let mut name = match slot {

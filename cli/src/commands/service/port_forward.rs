@@ -73,7 +73,8 @@ async fn forward_local_connections(listener: TcpListener, target: Target) -> Res
     }
 }
 
-/// Forwards connections from a listener on the remote client, which uses `--host`.
+/// Forwards connections when the command is run remotely with `--host`. The listening socket is then on the client's host, not on this
+/// manager.
 async fn forward_client_connections(address: SocketAddr, target: Target) -> Result<()> {
     let mut connections = JoinSet::new();
     loop {

@@ -22,10 +22,10 @@ const MONITOR_NS: i64 = 5_000_000_000;
 
 /// Formats a service in human-readable form.
 pub(crate) fn format_service(service: &Service, networks: &[Network]) -> String {
-    let mut text = String::new();
+    let mut pretty_output = String::new();
     // Writing to a string does not fail.
-    write_service_details(&mut text, service, networks).ok();
-    text
+    write_service_details(&mut pretty_output, service, networks).ok();
+    pretty_output
 }
 
 /// The field's text, or an empty string.
@@ -234,14 +234,14 @@ fn write_placement(text: &mut String, task: &TaskSpec) -> std::fmt::Result {
 
 fn write_restart_policy(text: &mut String, policy: Option<&RestartPolicy>) -> std::fmt::Result {
     let Some(policy) = policy else { return Ok(()) };
-    let settings = [
+    let policy_fields = [
         ("Condition", json!(policy.condition.as_deref().filter(|condition| *condition != "any"))),
         ("Delay", non_default_duration(policy.delay, Some(RESTART_DELAY_DEFAULT_NS))),
         ("Max delay", non_default_duration(policy.max_delay, None)),
         ("Max attempts", json!(policy.max_attempts.filter(|attempts| *attempts > 0))),
         ("Window", non_default_duration(policy.window, Some(0))),
     ];
-    let formatted_settings = format_settings(" ", &settings);
+    let formatted_settings = format_settings(" ", &policy_fields);
     if formatted_settings.is_empty() { Ok(()) } else { write!(text, "RestartPolicy:\n{formatted_settings}") }
 }
 
@@ -305,7 +305,7 @@ fn format_extra_settings(spec: &ContainerSpec, task: &TaskSpec) -> String {
         // The seccomp profile is too long to print.
         seccomp.profile = None;
     }
-    let settings = [
+    let labeled_fields = [
         ("Groups", json!(spec.groups)),
         ("Labels", json!(spec.labels)),
         ("Hostname", json!(spec.hostname)),
@@ -321,7 +321,7 @@ fn format_extra_settings(spec: &ContainerSpec, task: &TaskSpec) -> String {
         ("Privileges", json!(privileges)),
         ("Security options", json!(spec.security_opt)),
     ];
-    format_settings(" ", &settings)
+    format_settings(" ", &labeled_fields)
 }
 
 /// Writes privileges, namespace modes, capabilities, sysctls, ulimits and devices.
@@ -413,14 +413,14 @@ fn write_file_references(text: &mut String, title: &str, files: &[FileReference]
         let source = file.config_name.as_deref().or(file.secret_name.as_deref()).unwrap_or_default();
         writeln!(text, " Target:\t{target}\n  Source:\t{source}")?;
         let target_file = file.file.clone().unwrap_or_default();
-        let settings = [
+        let file_fields = [
             ("Type", json!(file.kind)),
             ("UID", json!(target_file.uid.as_deref().filter(|id| *id != "0"))),
             ("GID", json!(target_file.gid.as_deref().filter(|id| *id != "0"))),
             ("Mode", json!(target_file.mode.filter(|mode| *mode != 0o444).map(|mode| format!("{mode:04o}")))),
             ("On change", json!(file.on_change)),
         ];
-        text.push_str(&format_settings("  ", &settings));
+        text.push_str(&format_settings("  ", &file_fields));
     }
     Ok(())
 }
@@ -455,7 +455,7 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
     }
     for backup in backups {
         writeln!(text, " Volume:\t{}", backup.volume)?;
-        let settings = [
+        let backup_fields = [
             ("Target", json!(backup.target)),
             ("Schedule", json!(backup.schedule)),
             ("Time zone", json!(backup.time_zone)),
@@ -464,7 +464,7 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
             ("Pre hook", json!(backup.pre_hook.as_ref().map(|args| args.join(" ")))),
             ("Post hook", json!(backup.post_hook.as_ref().map(|args| args.join(" ")))),
         ];
-        text.push_str(&format_settings("  ", &settings));
+        text.push_str(&format_settings("  ", &backup_fields));
     }
     Ok(())
 }
@@ -512,8 +512,8 @@ fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> s
     };
     let names: Vec<String> = attachments.iter().map(|network| network_name_for(or_empty(&network.target))).collect();
     writeln!(text, "Networks: {}", names.join(" "))?;
-    for (network_name_for, it) in names.iter().zip(attachments) {
-        let options = json!({"Aliases": it.aliases, "DriverOpts": it.driver_opts, "Address": it.virtual_address});
+    for (network_name_for, network_attachment) in names.iter().zip(attachments) {
+        let options = json!({"Aliases": network_attachment.aliases, "DriverOpts": network_attachment.driver_opts, "Address": network_attachment.virtual_address});
         text.push_str(&format_settings(" ", &[(network_name_for.as_str(), options)]));
     }
     Ok(())

@@ -32,7 +32,7 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let mut scaled_services = Vec::new();
-        let mut code = 0;
+        let mut exit_code = 0;
         for (name, replicas) in scale_targets {
             match swarm.scale_service(name, replicas).await {
                 Ok(changed_service) => {
@@ -42,12 +42,12 @@ pub(crate) fn scale_services(node: &Node, args: &Scale) -> Result<i32> {
                 }
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error.into()).message);
-                    code = 1;
+                    exit_code = 1;
                 }
             }
         }
         let options = converge::WaitOptions::without_deploy(false, &args.limits);
         converge::wait_unless_detached(&swarm, &scaled_services, args.detach, options).await?;
-        Ok(code)
+        Ok(exit_code)
     })
 }

@@ -22,7 +22,7 @@ const ERROR_LENGTH_MAX: usize = 30;
 
 /// Implements `skep service ps`.
 pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
-    let mut code = 0;
+    let mut exit_code = 0;
     let tasks = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let mut service_ids = Vec::new();
@@ -31,7 +31,7 @@ pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
                 Ok(service) => service_ids.push(service.id),
                 Err(error) => {
                     eprintln!("{}", failure::to_printable_failure(&error).message);
-                    code = 1;
+                    exit_code = 1;
                 }
             }
         }
@@ -41,13 +41,13 @@ pub(crate) fn list_service_tasks(node: &Node, args: &Tasks) -> Result<i32> {
         let filters = filter::to_filters(&args.shown.list.filter);
         Ok(swarm.list_tasks(&ListTasks { service_ids, filters, ..ListTasks::default() }).await?)
     })?;
-    if code != 0 && tasks.is_empty() {
-        return Ok(code);
+    if exit_code != 0 && tasks.is_empty() {
+        return Ok(exit_code);
     }
     // Scripts build a task's container name from its full ID.
     let no_trunc = args.shown.no_trunc || args.shown.list.quiet;
     print_task_table(tasks, &TaskListFlags { no_trunc, ..args.shown.clone() })?;
-    Ok(code)
+    Ok(exit_code)
 }
 
 /// Prints the table of tasks.
@@ -72,12 +72,12 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFla
     let now = Timestamp::now();
     let is_table = output::non_empty_format(flags.format.as_deref()).is_none_or(|format| format.starts_with("table"));
     let mut previous_name = String::new();
-    let mut rows = Vec::new();
+    let mut table_rows = Vec::new();
     for listed_task in &tasks {
         let name = listed_task.task.name_in(&listed_task.service);
         let repeats_previous_name = name == previous_name && is_table && !flags.quiet;
         let label = if repeats_previous_name { format!(" \\_ {name}") } else { name.clone() };
-        rows.push(task_table_row(listed_task, &label, now, options.no_trunc));
+        table_rows.push(task_table_row(listed_task, &label, now, options.no_trunc));
         previous_name = name;
     }
     let task_table = List {
@@ -92,7 +92,7 @@ pub(crate) fn print_task_table(mut tasks: Vec<ListedTask>, options: &TaskListFla
             ("PORTS", "Ports"),
         ],
         extra_columns: &[("REASON", "Reason")],
-        rows,
+        rows: table_rows,
     };
     task_table.print(flags.format.as_deref(), flags.quiet.then_some("ID"))
 }

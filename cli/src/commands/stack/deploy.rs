@@ -51,7 +51,8 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
     };
-    // Holding `built_images` protects the images from pruning until the release protects them.
+    // `built_images` is a guard that prevents the newly built images from being pruned. Keep it alive until the stack release exists, which
+    // then protects the images itself.
     let built_images = match &deploy_source {
         DeploySource::Files(project) if args.build => Some(build::build_images(node, project, args.quiet)?),
         _ => None,
@@ -84,10 +85,12 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     })
 }
 
-fn check_index(plan: Plan, index: Option<&str>) -> Result<Plan> {
-    if let Some(index) = index.filter(|index| *index != plan.index) {
+fn check_index(plan: Plan, expected_plan_index: Option<&str>) -> Result<Plan> {
+    if let Some(expected_plan_index) =
+        expected_plan_index.filter(|expected_plan_index| *expected_plan_index != plan.index)
+    {
         bail!(
-            "the plan with the index {index} no longer holds: the stack, its files, its images or what --prune \
+            "the plan with the index {expected_plan_index} no longer holds: the stack, its files, its images or what --prune \
              removes have changed, and the index is {} now. Run `skep stack plan` again",
             plan.index
         );
@@ -107,11 +110,11 @@ pub(super) fn release_options(message: Option<&str>, wait_options: WaitOptions) 
     }
 }
 
-/// Starts the stack release and prints its steps. If an earlier release has changed the stack since `plan` was computed, it calls `replan`
+/// Starts the stack release and prints its steps. If an earlier release has changed the stack since `deploy_plan` was computed, it calls `replan`
 /// and tries again.
 pub(super) async fn start_release(
     swarm: &Swarm,
-    mut plan: Plan,
+    mut deploy_plan: Plan,
     replan: impl AsyncFn() -> Result<Plan>,
     settings: DeployStack,
     options: &ReleaseOptions,
@@ -120,12 +123,12 @@ pub(super) async fn start_release(
     let (mut attempt, mut printed_warnings) = (0, Vec::new());
     loop {
         attempt += 1;
-        plan.warnings.retain(|warning| !printed_warnings.contains(warning));
-        print_warnings(&plan.warnings);
-        printed_warnings.append(&mut plan.warnings);
-        match swarm.release_stack(plan, settings, options, pull_options, &mut print_progress).await {
+        deploy_plan.warnings.retain(|warning| !printed_warnings.contains(warning));
+        print_warnings(&deploy_plan.warnings);
+        printed_warnings.append(&mut deploy_plan.warnings);
+        match swarm.release_stack(deploy_plan, settings, options, pull_options, &mut print_progress).await {
             Err(error) if error.kind() == ErrorKind::OutOfSequence && attempt < PLAN_ATTEMPTS_MAX => {
-                plan = replan().await?
+                deploy_plan = replan().await?
             }
             started_release => {
                 return Ok(

@@ -65,7 +65,7 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
 }
 
 fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> Value {
-    let ReleaseOptions { message, account, rollback_to, .. } = release.options.clone().unwrap_or_default();
+    let ReleaseOptions { message, account: deployed_by, rollback_to, .. } = release.options.clone().unwrap_or_default();
     let fit_column = |text: String| if should_truncate { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
     let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
     let (rollback_to, error) =
@@ -81,7 +81,7 @@ fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> 
         "CreatedAt": time(release.started_at_ns),
         "EndedAt": time(release.ended_at_ns),
         "Result": release_state_name(release.state()),
-        "Account": account,
+        "Account": deployed_by,
         "Images": fit_column(list_images(release, should_truncate).join(",")),
         "Description": fit_column(description.join("; ")),
         "Message": message,

@@ -77,7 +77,7 @@ fn confirm_volumes(node: &Node, args: &Remove) -> Result<StackVolumes> {
 
 /// Removes the stacks' volumes and returns the exit code.
 async fn remove_volumes(swarm: &Swarm, args: &Remove, mut volumes: StackVolumes) -> Result<i32> {
-    // A task that was starting may have created a volume since the first list.
+    // List the stack's volumes again, because a task that was still starting may have created a volume after they were first listed.
     let StackVolumes { removable: mut new_volumes, mut failures, .. } = swarm.list_stack_volumes(&args.stacks).await?;
     new_volumes.retain(|volume| !volumes.has_listed(volume));
     if args.force {

@@ -72,17 +72,17 @@ impl Follower<'_> {
         for (state, timeout) in
             [(ReleaseState::Running, options.timeout), (ReleaseState::RollingBack, rollback_timeout)]
         {
-            let result = tokio::select! {
-                result = self.poll_during(state, options) => result,
+            let wait_result = tokio::select! {
+                wait_result = self.poll_during(state, options) => wait_result,
                 () = expiry(timeout.map(|timeout| timeout + TIMEOUT_MARGIN)) => {
                     Err(anyhow::anyhow!("timed out, and the managers have not reported its end"))
                 }
             };
-            if result.is_err() && self.release.failure.is_some() {
+            if wait_result.is_err() && self.release.failure.is_some() {
                 eprintln!("{}", self.failure_text());
             }
             let Release { number, stack, .. } = &self.release;
-            result
+            wait_result
                 .with_context(|| format!("stopped waiting for release {number} (see `skep stack history {stack}`)"))?;
         }
         if let (Some(failure), Some(log)) = (&self.release.rollback_failure, &mut self.log) {
@@ -127,11 +127,11 @@ impl Follower<'_> {
             let detail = find_check(&self.checks, service).and_then(|check| check.detail.as_ref());
             let cause = detail.map_or("", |detail| &detail.cause);
             // An unchanged service appears only if it holds up the release.
-            let is_shown = service.action() != ReleaseAction::Keep
+            let should_show_service = service.action() != ReleaseAction::Keep
                 || self.screen.has_line(&service.name)
                 || !matches!(service.stage(), ReleaseStage::Waiting | ReleaseStage::Done | ReleaseStage::Skipped);
             let text = progress_text(service, cause);
-            if is_shown && !text.is_empty() {
+            if should_show_service && !text.is_empty() {
                 self.screen.set_line(&service.name, &text);
             }
         }
@@ -187,7 +187,8 @@ fn find_check<'a>(checks: &'a [ServiceCheck], service: &ReleaseService) -> Optio
     checks.iter().find(|check| check.service_id == service.service_id)
 }
 
-/// Whether a running release has nothing left to wait for: only canaries remain or, after a failure, stalled services.
+/// Whether the CLI can stop waiting for a stack release that is still running. This is the case if only canary updates remain, or if the
+/// release has a failure and every service still updating is stalled.
 fn is_at_rest(release: &Release, service_checks: &[ServiceCheck], options: WaitOptions) -> bool {
     let services_in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
     let is_stalled =
@@ -209,13 +210,13 @@ fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
     let Some(failure) = release.failure.as_ref().filter(|it| it.kind() == ReleaseFailureKind::RolledBack) else {
         return false;
     };
-    let is_harmless = |service: &ReleaseService| match service.stage() {
+    let is_stage_acceptable = |service: &ReleaseService| match service.stage() {
         ReleaseStage::Failed => service.name == failure.service || service.message.starts_with("rollback completed"),
         ReleaseStage::Skipped => service.action() == ReleaseAction::Keep,
         ReleaseStage::Applied => release.state() == ReleaseState::Running,
         _ => true,
     };
-    !options.strict && release.state() != ReleaseState::Superseded && release.services.iter().all(is_harmless)
+    !options.strict && release.state() != ReleaseState::Superseded && release.services.iter().all(is_stage_acceptable)
 }
 
 fn progress_text(service: &ReleaseService, cause: &str) -> String {
@@ -273,9 +274,9 @@ fn describe_aftermath(release: &Release) -> String {
             )
         }
     };
-    let lines =
+    let summary_lines =
         services_by_outcome.iter().map(|(outcome_label, names)| format!("{outcome_label}: {}", names.join(", ")));
-    lines.chain([conclusion]).collect::<Vec<_>>().join("\n")
+    summary_lines.chain([conclusion]).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
@@ -302,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_wait_exits_0_after_a_rollback_only_if_not_strict_and_all_services_are_done() {
+    fn stack_deploy_tolerates_service_rollback_unless_strict_or_other_services_incomplete() {
         use ReleaseFailureKind::{Paused, RolledBack};
         for (kind, stage, strict, expected) in [
             (RolledBack, ReleaseStage::Done, false, true),
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn stack_wait_follows_failed_release_only_while_service_is_progressing() {
+    fn failed_stack_deploy_stops_waiting_once_remaining_service_stalls() {
         let release = release(ReleaseState::Running, ReleaseFailureKind::JobFailed, ReleaseStage::Applied);
         for (outcome, expected) in [(ServiceOutcome::Working, false), (ServiceOutcome::Stalled, true)] {
             let check = ServiceCheck { service_id: "web".into(), outcome: outcome.into(), ..ServiceCheck::default() };

@@ -93,13 +93,13 @@ async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
 
 fn show_rotation_progress(status_lines: &mut StatusLines, rotation: &Rotation) {
     status_lines.set_line("desired root digest", &rotation.digest);
-    // `gap` is padding that aligns the two progress bars, because the second bar's label is one letter shorter.
-    for (name, gap, count) in
+    // `label_padding` is padding that aligns the two progress bars, because the second bar's label is one letter shorter.
+    for (name, label_padding, rotated_count) in
         [("  rotated TLS certificates", "", rotation.certificates), ("  rotated CA certificates", " ", rotation.roots)]
     {
-        let progress_text = format!("{count}/{} nodes", rotation.nodes);
+        let progress_text = format!("{rotated_count}/{} nodes", rotation.nodes);
         let line = if status_lines.is_terminal() {
-            format!("{gap}{} {progress_text}", format_progress_bar(count, rotation.nodes))
+            format!("{label_padding}{} {progress_text}", format_progress_bar(rotated_count, rotation.nodes))
         } else {
             progress_text
         };

@@ -30,18 +30,18 @@ pub(super) fn read_unlock_key() -> Result<String> {
 }
 
 pub(super) fn show_or_rotate_unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {
-    let key = context::block_on(async {
+    let current_unlock_key = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok(if args.rotate { swarm.rotate_unlock_key().await? } else { swarm.unlock_key().await? })
     })?;
     if args.quiet {
-        output::print_line(key)?;
+        output::print_line(current_unlock_key)?;
         return Ok(0);
     }
     if args.rotate {
         output::print_line("Successfully rotated manager unlock key.")?;
     }
-    output::print(&format_unlock_instructions(&key))?;
+    output::print(&format_unlock_instructions(&current_unlock_key))?;
     Ok(0)
 }
 

@@ -125,14 +125,14 @@ fn default_task_log_driver(flags: &Settings) -> Option<Driver> {
     spec::log_driver_from_flags(flags.log_driver.as_ref(), &flags.log_opt)
 }
 
-fn print_init_result(founded: &Founded) -> Result<i32> {
+fn print_init_result(new_swarm: &Founded) -> Result<i32> {
     output::print(&format!(
         "Swarm initialized: current node ({}) is now a manager.\n\n{}\nTo add a manager to this swarm, run 'skep swarm \
          join-token manager' and follow the instructions.\n\n",
-        founded.node_id,
-        format_join_instructions("worker", &founded.worker_token, &founded.manager_address)
+        new_swarm.node_id,
+        format_join_instructions("worker", &new_swarm.worker_token, &new_swarm.manager_address)
     ))?;
-    if let Some(key) = &founded.unlock_key {
+    if let Some(key) = &new_swarm.unlock_key {
         output::print(&lock::format_unlock_instructions(key))?;
     }
     Ok(0)

@@ -42,19 +42,25 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
 /// The proxy options that the flags change; `None` if no such flag was given.
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
     // CDNs publish their networks one per line, and Traefik separates them with commas.
-    let list = |values: &[String]| {
-        let items = values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
-        (!values.is_empty()).then(|| ProxyOptionList { values: items.map(str::to_owned).collect() })
+    let parse_option_list = |values: &[String]| {
+        let split_values =
+            values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
+        (!values.is_empty()).then(|| ProxyOptionList { values: split_values.map(str::to_owned).collect() })
     };
     let options_change = ProxyOptionsChange {
-        trusted_from: list(&flags.proxy_trusted_from),
+        trusted_from: parse_option_list(&flags.proxy_trusted_from),
         client_ip_header: flags.proxy_client_ip_header.clone(),
         health_path: flags.proxy_health_path.clone(),
         fallback_cert_secret: flags.proxy_fallback_cert.clone(),
-        dns_solvers: list(&flags.acme_dns),
+        dns_solvers: parse_option_list(&flags.acme_dns),
         eab_secret: flags.acme_eab.clone(),
     };
-    if options_change.trusted_from.iter().flat_map(|list| &list.values).any(|network| network.ends_with("/0")) {
+    if options_change
+        .trusted_from
+        .iter()
+        .flat_map(|parse_option_list| &parse_option_list.values)
+        .any(|network| network.ends_with("/0"))
+    {
         eprintln!(
             "WARNING: with a /0 in --proxy-trusted-from, every client can choose its address, and so pass allow lists \
              and rate limits. Name only the networks of your CDN or load balancer."
@@ -101,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proxy_constraint_check_detects_attributes_that_nodes_report_about_themselves() {
+    fn is_reported_by_node_matches_hostname_ip_and_engine_label_constraints() {
         for constraint in [" Node.Hostname == edge", "engine.labels.edge==1", "node.ip!=10.0.0.0/8"] {
             assert!(is_reported_by_node(constraint), "{constraint}");
         }

@@ -65,7 +65,8 @@ impl Operation {
 }
 
 impl Change {
-    /// Describes the change, for the confirmation prompt and the result message.
+    /// Returns the user's requested action as text, with its verb, object type and object name. The terminal UI shows the text in the
+    /// confirmation prompt and the result message.
     pub(super) fn describe(&self) -> String {
         let (action, kind, name) = (self.operation.verb(), self.object.view.object_type_name(), &self.object.name);
         match self.operation {

@@ -88,10 +88,11 @@ fn tone_style(tone: Tone) -> Style {
 
 fn draw_list_page(canvas: &mut Canvas<'_>, model: &Model) {
     let page = &model.page;
-    let mut x = 0;
+    let mut cursor_column = 0;
     for (index, view) in model.scope.tab_views().iter().enumerate() {
         let style = if *view == page.view { reverse_video_style() } else { Style::new() };
-        x = canvas.draw_text_at(x, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
+        cursor_column =
+            canvas.draw_text_at(cursor_column, 0, &format!(" {} {} ", index + 1, view.title()), usize::MAX, style);
     }
     let rows = page.visible_rows();
     canvas.draw_full_line(1, &format_page_title(page, rows.len(), &model.title_remark()), bold_style());
@@ -164,9 +165,9 @@ fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
     let heading = if text.topic == TextViewKind::Logs { "Logs" } else { "All" };
     let filter = if text.filter.is_empty() { String::new() } else { format!(" with \"{}\"", text.filter) };
     let (kind, name) = (text.object.view.object_type_name(), &text.object.name);
-    let position =
+    let scroll_indicator =
         format!("{}-{}/{}", first_line + 1, visible_lines.len().min(first_line + height), visible_lines.len());
-    canvas.draw_full_line(0, &format!("{heading} of {kind} {name}{filter} {position}"), reverse_video_style());
+    canvas.draw_full_line(0, &format!("{heading} of {kind} {name}{filter} {scroll_indicator}"), reverse_video_style());
     for (index, line) in visible_lines.iter().skip(first_line).take(height).enumerate() {
         let scrolled_line: String = line.chars().skip(text.scroll_x).collect();
         canvas.draw_text_at(0, index + 1, &scrolled_line, usize::MAX, Style::new());
@@ -194,7 +195,9 @@ fn draw_status_line(canvas: &mut Canvas<'_>, model: &Model) {
             let filter = model.text.as_ref().map_or(&model.page.filter, |text| &text.filter);
             (format!("/{filter}_"), bold_style())
         }
-        (Prompt::Count(object, input), _) => (format!("How many tasks for {}? {input}_", object.name), bold_style()),
+        (Prompt::Count(service_to_scale, input), _) => {
+            (format!("How many tasks for {}? {input}_", service_to_scale.name), bold_style())
+        }
         (Prompt::Sure(change), _) => (format!("{}? (y/N)", change.describe()), bold_style()),
         (Prompt::Help, _) => ("any key: back".to_owned(), Style::new()),
         (Prompt::Nothing, Some((tone, message))) => {

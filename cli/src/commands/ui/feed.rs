@@ -92,20 +92,20 @@ impl Feed {
             self.restart_on_change(|subscription| subscription.view, |view| self.stream_resource_usage(view));
         let text_view_future = self.restart_on_change(
             |subscription| (subscription.opened, subscription.text.clone()),
-            |(view_number, text)| self.load_logs_or_inspect(view_number, text),
+            |(view_number, text_view_request)| self.load_logs_or_inspect(view_number, text_view_request),
         );
         tokio::join!(objects_future, usage_future, text_view_future);
     }
 
     /// Calls `fetch_data` again whenever it ends. A single failure is not reported, as the leader may just have changed.
     async fn retry_forever(&self, fetch_data: impl AsyncFn() -> Result<()>) {
-        let mut has_failed = false;
+        let mut fetch_has_failed = false;
         loop {
             let fetch_result = fetch_data().await;
-            if let Some(error) = fetch_result.as_ref().err().filter(|_| has_failed) {
+            if let Some(error) = fetch_result.as_ref().err().filter(|_| fetch_has_failed) {
                 self.sender.send_update(FeedUpdate::Missing(failure::format_error_chain(error))).await;
             }
-            has_failed = fetch_result.is_err();
+            fetch_has_failed = fetch_result.is_err();
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -143,14 +143,14 @@ impl Feed {
                 unreported_result = unreported_result.and(result.map(drop).with_context(|| change.describe()));
                 continue;
             }
-            let update = match result {
+            let status_update = match result {
                 Ok(warnings) if warnings.is_empty() => FeedUpdate::Done(format!("{}: done", change.describe())),
                 Ok(warnings) => {
                     FeedUpdate::Warned(format!("{}: done. WARNING: {}", change.describe(), warnings.join("; ")))
                 }
                 Err(error) => FeedUpdate::Failed(failure::format_error_chain(&error)),
             };
-            self.sender.send_update(update).await;
+            self.sender.send_update(status_update).await;
         }
         unreported_result
     }
@@ -237,7 +237,7 @@ impl Feed {
 
     async fn refresh_local_resource_list(&self, view: View) -> Result<()> {
         let engine = self.node.engine().clone();
-        let update = match view {
+        let list_update = match view {
             View::Containers => {
                 let request = ListContainers { all: true, ..ListContainers::default() };
                 FeedUpdate::Containers(run_blocking(move || engine.list_containers(&request)).await??)
@@ -251,20 +251,20 @@ impl Feed {
             View::Networks => FeedUpdate::Networks(engine.list_networks(&ListNetworks::default()).await?.networks),
             View::Services | View::Tasks | View::Nodes | View::Stacks | View::Events | View::Problems => return Ok(()),
         };
-        self.sender.send_update(update).await;
+        self.sender.send_update(list_update).await;
         Ok(())
     }
 
     /// Streams resource usage for a view. Errors are ignored: the values then show as unknown.
     async fn stream_resource_usage(&self, view: View) {
         loop {
-            let result = match view {
+            let watch_result = match view {
                 View::Services => self.watch_swarm_usage(UsageOf::Services).await,
                 View::Nodes => self.watch_swarm_usage(UsageOf::Nodes).await,
                 View::Containers => self.watch_local_usage().await,
                 _ => return,
             };
-            result.ok();
+            watch_result.ok();
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -314,8 +314,8 @@ impl Feed {
         }
     }
 
-    async fn load_logs_or_inspect(&self, view_number: u64, text: Option<(TextViewKind, Object)>) {
-        let Some((view_kind, object)) = text else { return };
+    async fn load_logs_or_inspect(&self, view_number: u64, text_view_request: Option<(TextViewKind, Object)>) {
+        let Some((view_kind, object)) = text_view_request else { return };
         let load_result = match (view_kind, self.scope) {
             (TextViewKind::Inspect, _) => self.load_inspect_json(view_number, &object).await,
             (TextViewKind::Logs, Scope::Swarm) => self.stream_task_logs(view_number, &object).await,
@@ -341,9 +341,9 @@ impl Feed {
         let options = LogOptions { follow: true, tail: Some(usize::from(LOG_TAIL_LINES)), ..LogOptions::default() };
         let mut entries = pin!(self.node.engine().logs(&object.id, options).await?.ready_chunks(BATCH_MAX));
         while let Some(entries) = entries.next().await {
-            let lines =
+            let log_lines =
                 entries.into_iter().map(|entry| Ok(strip_control_sequences(&entry?.line))).collect::<Result<_>>()?;
-            self.sender.send_update(FeedUpdate::Lines(view_number, lines)).await;
+            self.sender.send_update(FeedUpdate::Lines(view_number, log_lines)).await;
         }
         Ok(())
     }
@@ -354,7 +354,7 @@ impl Feed {
         let request =
             ReadServiceLogs { follow: true, tail: Some(u64::from(LOG_TAIL_LINES)), ..ReadServiceLogs::default() };
         let mut log_output = swarm.service_logs(&object.id, &request).await?.ready_chunks(BATCH_MAX);
-        let mut names = BTreeMap::new();
+        let mut task_name_cache = BTreeMap::new();
         while let Some(log_output) = log_output.next().await {
             let mut lines = Vec::new();
             for log_output in log_output {
@@ -362,7 +362,7 @@ impl Feed {
                     ServiceLog::Line(line) if object.view == View::Services => {
                         format!(
                             "{} | {}",
-                            resolve_task_name(&swarm, object, &mut names, &line.task_id).await,
+                            resolve_task_name(&swarm, object, &mut task_name_cache, &line.task_id).await,
                             strip_control_sequences(&line.line)
                         )
                     }

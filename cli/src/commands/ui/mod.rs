@@ -156,8 +156,8 @@ impl UiThread {
     fn drain_updates(&mut self) -> bool {
         let mut wakeup_bytes = [0; UPDATES_MAX];
         while matches!((&self.rung).read(&mut wakeup_bytes), Ok(1..)) {}
-        // Take at most one queue's worth of updates, because no more can have been queued before the wakeups were drained. Later updates
-        // wake the loop again.
+        // Read at most `UPDATES_MAX` updates, the channel's capacity. That covers every update sent before the wakeup bytes were read
+        // above. Any later update wakes the UI event loop again.
         let updates: Vec<FeedUpdate> =
             std::iter::from_fn(|| self.update_rx.try_recv().ok()).take(UPDATES_MAX).collect();
         let has_updates = !updates.is_empty();
@@ -167,15 +167,15 @@ impl UiThread {
 
     /// Handles one input. Returns the exit code if it ends the UI.
     fn handle_input(&mut self, input: InputEvent, screen: &mut Screen) -> Option<i32> {
-        let key = match input {
-            InputEvent::Key(key) => key,
+        let pressed_key = match input {
+            InputEvent::Key(pressed_key) => pressed_key,
             InputEvent::End(signal) => return Some(128 + signal),
             InputEvent::Window => {
                 self.fit_to_terminal();
                 return None;
             }
         };
-        match self.model.handle_key_press(key) {
+        match self.model.handle_key_press(pressed_key) {
             Some(Action::Quit) => return Some(0),
             Some(Action::Shell(object)) => {
                 if let Err(error) = self.open_container_shell(&object, screen) {

@@ -170,11 +170,11 @@ impl Model {
 
     /// Applies updates. Rows are rebuilt once per batch, as there may be thousands.
     pub(super) fn apply_updates(&mut self, update: impl IntoIterator<Item = FeedUpdate>) {
-        let mut has_changed = false;
+        let mut data_changed = false;
         for update in update {
-            has_changed |= self.apply_update(update);
+            data_changed |= self.apply_update(update);
         }
-        if has_changed {
+        if data_changed {
             self.rebuild_rows();
         }
     }
@@ -194,8 +194,8 @@ impl Model {
                 return true;
             }
             FeedUpdate::Lines(view_number, lines) => {
-                if let Some(text) = self.text.as_mut().filter(|_| view_number == self.opened) {
-                    text.append_lines(lines);
+                if let Some(text_view) = self.text.as_mut().filter(|_| view_number == self.opened) {
+                    text_view.append_lines(lines);
                 }
                 return false;
             }
@@ -237,7 +237,7 @@ impl Model {
             Prompt::Nothing => return self.handle_list_key(key),
             Prompt::Help => {}
             Prompt::Filter => self.handle_filter_key(key),
-            Prompt::Count(object, input) => self.handle_count_key(object, input, key),
+            Prompt::Count(service_to_scale, input) => self.handle_count_key(service_to_scale, input, key),
             Prompt::Sure(change) if matches!(key, Key::Char('y' | 'Y')) => return Some(Action::Change(change)),
             Prompt::Sure(_) => self.notice = Some((Tone::Usual, "nothing was changed".to_owned())),
         }

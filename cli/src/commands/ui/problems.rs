@@ -19,7 +19,7 @@ pub(super) struct Problems {
 
 impl Problems {
     pub(super) fn new(status: Result<GetStatusResponse, String>) -> Self {
-        let GetStatusResponse { problems: problems, unchecked, services, .. } =
+        let GetStatusResponse { problems: problems, unchecked: skipped_checks, services, .. } =
             status.unwrap_or_else(|error| GetStatusResponse { unchecked: vec![error], ..GetStatusResponse::default() });
         let owner_id_of =
             |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };
@@ -29,7 +29,7 @@ impl Problems {
         Self {
             is_loaded: true,
             list: problems,
-            unchecked,
+            unchecked: skipped_checks,
             services,
             first: first_index_by_owner,
             stacks: affected_stacks,
@@ -37,8 +37,8 @@ impl Problems {
     }
 
     /// The first problem of a service or a node.
-    pub(super) fn first_of(&self, id: &str) -> Option<&Problem> {
-        self.list.get(*self.first.get(id)?)
+    pub(super) fn first_of(&self, object_id: &str) -> Option<&Problem> {
+        self.list.get(*self.first.get(object_id)?)
     }
 
     pub(super) fn affects_stack(&self, name: &str) -> bool {
@@ -92,10 +92,10 @@ impl Problems {
     }
 
     /// The full text of a row in the problems view, including the problem's cause and remedy.
-    pub(super) fn explain(&self, id: &str) -> Option<String> {
-        let problem = self.list.iter().find(|problem| row_id(problem) == id);
+    pub(super) fn explain(&self, selected_row_id: &str) -> Option<String> {
+        let problem = self.list.iter().find(|problem| row_id(problem) == selected_row_id);
         let text = problem.map(|it| format!("{}: {}. What to do: {}", it.object, it.cause, it.remedy));
-        text.or_else(|| self.unchecked.iter().find(|message| *message == id).cloned())
+        text.or_else(|| self.unchecked.iter().find(|message| *message == selected_row_id).cloned())
     }
 }
 

@@ -75,11 +75,11 @@ impl Snapshot {
             self.tasks.clear();
             self.networks.clear();
         }
-        for id in &removed_ids {
-            self.nodes.remove(id);
-            self.services.remove(id);
-            self.tasks.remove(id);
-            self.networks.remove(id);
+        for removed_id in &removed_ids {
+            self.nodes.remove(removed_id);
+            self.services.remove(removed_id);
+            self.tasks.remove(removed_id);
+            self.networks.remove(removed_id);
         }
         self.nodes.extend(nodes.into_iter().map(|node| (node.id.clone(), node)));
         self.services.extend(services.into_iter().map(|service| (service.id.clone(), service)));
@@ -121,7 +121,8 @@ impl Snapshot {
         self.events.truncate(EVENTS_MAX);
     }
 
-    /// The rows of a view, restricted to the children of `parent` if given.
+    /// Builds the table rows for one list of the terminal UI. If `parent` is set, includes only the objects that belong to it, such as the
+    /// tasks of one service.
     pub(super) fn rows_for_view(&self, view: View, parent: Option<&Object>) -> Vec<Row> {
         match view {
             View::Services => self.service_rows(parent),
@@ -304,7 +305,7 @@ impl Snapshot {
         // The exit code or health, without the age, which would go stale.
         let status_detail = container.status.split_once('(').and_then(|(_, rest)| rest.split(')').next());
         let status_detail = status_detail.filter(|status_detail| !status_detail.eq_ignore_ascii_case(&container.state));
-        let state = status_detail
+        let state_label = status_detail
             .map_or(container.state.clone(), |status_detail| format!("{} ({status_detail})", container.state));
         let row_tone = match container.state.as_str() {
             "running" if status_detail == Some("unhealthy") => Tone::Bad,
@@ -314,7 +315,8 @@ impl Snapshot {
             _ => Tone::Busy,
         };
         let (cpu, memory) = self.cpu_and_memory_cells(&container.id);
-        let cells = vec![field_text("Names"), state, cpu, memory.to_owned(), field_text("Image"), field_text("Ports")];
+        let cells =
+            vec![field_text("Names"), state_label, cpu, memory.to_owned(), field_text("Image"), field_text("Ports")];
         Row { id: container.id.clone(), name: field_text("Names"), tone: row_tone, cells }
     }
 }

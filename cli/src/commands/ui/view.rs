@@ -109,7 +109,7 @@ pub(super) enum Tone {
     /// The row's object is in a transitional state.
     Busy,
     Bad,
-    /// The row's object has ended.
+    /// The display style for a task that has finished or a container that has exited.
     Over,
 }
 

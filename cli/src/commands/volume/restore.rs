@@ -18,7 +18,7 @@ pub(super) fn restore_volume(node: &Node, args: &Restore) -> Result<i32> {
     // An unset variable in `--as "$NAME"` must not restore over the volume itself.
     skep_common::names::check_volume_name(name)?;
     match local_repository(args.target.as_deref(), &args.repository, &args.operation)? {
-        Some(files) => restore_on_this_host(node, args, name, &files)?,
+        Some(repo_files) => restore_on_this_host(node, args, name, &repo_files)?,
         None => context::block_on(restore_in_swarm(node, args, name))?,
     }
     Ok(0)
@@ -101,10 +101,10 @@ fn print_dry_run(restore_plan: &StartRestoreResponse) -> Result<()> {
 
 pub(super) fn accept_loss(node: &Node, args: &AcceptLoss) -> Result<i32> {
     let source_node = args.from.as_deref().unwrap_or_default();
-    let notes = context::block_on(async {
+    let result_messages = context::block_on(async {
         Ok(node.engine().swarm().await?.accept_volume_loss(&args.volume, source_node).await?)
     })?;
-    print_notes(&notes);
+    print_notes(&result_messages);
     output::print_line(&args.volume)?;
     Ok(0)
 }

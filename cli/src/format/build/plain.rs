@@ -40,11 +40,11 @@ impl PrintedStep {
     }
 
     fn has_unprinted_output(&self, step: &Step) -> bool {
-        let has_update = self.number == 0
+        let step_changed = self.number == 0
             || step.outcome().is_some()
             || step.complete_output_lines().len() > self.lines
             || !self.counters_to_print(step).is_empty();
-        step.has_started() && !self.is_over && has_update
+        step.has_started() && !self.is_over && step_changed
     }
 }
 
@@ -62,14 +62,15 @@ impl PlainRenderer {
     /// Returns the build progress lines that have not been printed yet.
     pub(super) fn render_new_lines(&mut self, steps: &Steps, now: Timestamp) -> String {
         self.printed.resize_with(steps.all.len(), PrintedStep::default);
-        let mut text = String::new();
+        let mut rendered_output = String::new();
         while let Some(step_index) = self.next_step_to_print(steps, now) {
-            self.write_step(step_index, &steps.all[step_index], now, &mut text);
+            self.write_step(step_index, &steps.all[step_index], now, &mut rendered_output);
         }
-        text
+        rendered_output
     }
 
-    /// The next step to print: the current one, then finished ones, and others only if the current one is silent.
+    /// Chooses the build step whose output to print next. The step that is already being printed comes first, then finished steps. Other
+    /// running steps are chosen only if the current step has stopped producing output.
     fn next_step_to_print(&self, steps: &Steps, now: Timestamp) -> Option<usize> {
         let has_new_output = |index: &usize| self.printed[*index].has_unprinted_output(&steps.all[*index]);
         let current_index = self.current.map(|(index, _)| index).filter(has_new_output);
@@ -99,16 +100,16 @@ impl PlainRenderer {
         }
         self.current = Some((index, now));
         let printed_step = &mut self.printed[index];
-        let number = printed_step.number;
+        let step_number = printed_step.number;
         let counters: Vec<StepCount> = printed_step.counters_to_print(step).into_iter().cloned().collect();
         for count in counters {
-            text.push_str(&format!("#{number} {}\n", format_counter(&count)));
+            text.push_str(&format!("#{step_number} {}\n", format_counter(&count)));
             printed_step.counts.retain(|printed_counter| printed_counter.name != count.name);
             printed_step.counts.push(count);
         }
         step.complete_output_lines()[printed_step.lines..]
             .iter()
-            .for_each(|line| text.push_str(&format!("#{number} {line}\n")));
+            .for_each(|line| text.push_str(&format!("#{step_number} {line}\n")));
         printed_step.lines = step.complete_output_lines().len();
         if let Some(outcome) = step.outcome() {
             let status = match outcome {
@@ -117,7 +118,7 @@ impl PlainRenderer {
                 StepOutcome::Canceled => "CANCELED".to_owned(),
                 StepOutcome::Failed => format!("ERROR: {}", step.status.error),
             };
-            text.push_str(&format!("#{number} {status}\n"));
+            text.push_str(&format!("#{step_number} {status}\n"));
             printed_step.is_over = true;
             self.current = None;
         }

@@ -96,14 +96,14 @@ impl Steps {
 
     /// The last output of the failed steps, and the location in the Dockerfile.
     pub(super) fn format_failed_steps(&self) -> String {
-        let mut text = String::new();
+        let mut failure_report = String::new();
         for step in self.all.iter().filter(|step| step.outcome() == Some(StepOutcome::Failed)) {
-            text.push_str(&format!("------\n > {}:\n", step.status.name));
+            failure_report.push_str(&format!("------\n > {}:\n", step.status.name));
             let last_lines = &step.output_lines[step.output_lines.len().saturating_sub(LAST_LINES)..];
-            last_lines.iter().for_each(|line| text.push_str(&format!("{line}\n")));
-            text.push_str("------\n");
+            last_lines.iter().for_each(|line| failure_report.push_str(&format!("{line}\n")));
+            failure_report.push_str("------\n");
         }
-        text + self.error_location.as_deref().unwrap_or_default()
+        failure_report + self.error_location.as_deref().unwrap_or_default()
     }
 }
 

@@ -52,8 +52,8 @@ pub(super) fn build_with_buildkit(
         }
         request.options.push((name.to_owned(), attributes));
     }
-    let run_build = |output, target| {
-        run_with_progress(node, progress_mode, server, request, create_build_session(args, output, target)?)
+    let run_build = |output, build_target| {
+        run_with_progress(node, progress_mode, server, request, create_build_session(args, output, build_target)?)
     };
     let exporter_type = output.kind.clone();
     match (exporter_type.as_str(), destination) {
@@ -83,10 +83,10 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
         parse::parse_output_flag(args.output.as_deref().unwrap_or(default_output)).map_err(|error| anyhow!(error))?;
     let loads_into_store = output.kind == "docker" && destination.is_none();
     let goes_to_registry = output.kind == "image";
-    for (flag, is_satisfied) in
+    for (flag, exporter_honors_flag) in
         [("load", !args.load || loads_into_store), ("push", !args.push || loads_into_store || goes_to_registry)]
     {
-        if !is_satisfied {
+        if !exporter_honors_flag {
             bail!("--{flag} needs an image, but --output exports something else: leave out one of them");
         }
     }

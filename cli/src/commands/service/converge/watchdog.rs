@@ -105,7 +105,9 @@ impl<'a> Watchdog<'a> {
             return Ok(None);
         }
         let service_check = match self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await {
-            Ok(mut checks) => checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?,
+            Ok(mut service_checks) => {
+                service_checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?
+            }
             Err(error) if error.kind() == ErrorKind::NotSupported => {
                 self.is_supported = false;
                 if self.options.progress_timeout.is_some() {
@@ -131,7 +133,8 @@ impl<'a> Watchdog<'a> {
 
     /// The error for `--timeout`.
     pub(super) async fn timeout_error(&mut self) -> Error {
-        // Another check would not probe the routes, and so would overwrite the finding that a route refuses connections.
+        // Refresh the failure cause from the leader, unless the cause is that an HTTP route refuses connections. This final request does
+        // not probe the routes, so it would overwrite that cause.
         if self.detail.kind() != ReleaseFailureKind::RouteRefused
             && !matches!(timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await, Ok(Ok(_)))
         {
@@ -152,11 +155,11 @@ impl<'a> Watchdog<'a> {
 /// Formats the name of the failed service and the cause of its failure on one line.
 pub(crate) fn describe_failure(ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
     // Scripts match the start of Docker's messages.
-    let is_docker_message =
+    let is_paused_message =
         ["service update paused", "service rollback paused"].iter().any(|prefix| cause.starts_with(prefix));
     printable::line(&match service.as_str() {
         "" => cause.clone(),
-        _ if is_docker_message => format!("{cause} (service {service})"),
+        _ if is_paused_message => format!("{cause} (service {service})"),
         _ => format!("service {service}: {cause}"),
     })
 }
