@@ -110,7 +110,7 @@ fn start_swarm_with_data(lab: &Lab) -> (&Node, Repository) {
 }
 
 #[test]
-fn recovered_swarm_keeps_earlier_backups_until_declared_the_replacement_of_the_original() {
+fn recovered_swarm_does_not_expire_pre_recovery_backups_until_backup_resume() {
     let lab = Lab::new(1).unwrap().patient();
     let (node, _) = start_swarm_with_data(&lab);
     let state_origin = || field(node, &skep(node, "swarm snapshot save --target offsite").ok(), "Origin");
@@ -150,7 +150,7 @@ fn damage_found_by_restore_or_verify_marks_backup_failed_until_next_backup() {
 }
 
 #[test]
-fn services_and_renamed_replicas_with_one_volume_name_keep_separate_backups() {
+fn same_named_volumes_on_two_nodes_are_backed_up_and_restored_independently() {
     let lab = Lab::new(2).unwrap().patient();
     swarm::form(&lab, 1);
     let manager = lab.node(1);
@@ -184,7 +184,7 @@ fn services_and_renamed_replicas_with_one_volume_name_keep_separate_backups() {
 }
 
 #[test]
-fn volumes_backed_up_together_are_restored_with_one_task_restart_and_damage_is_repaired() {
+fn multi_volume_restore_restarts_task_once_and_damaged_backup_is_repaired() {
     let lab = Lab::new(2).unwrap().patient();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::init(one);

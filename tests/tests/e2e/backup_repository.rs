@@ -113,7 +113,7 @@ fn backup_check_detects_deleted_last_snapshot() {
 }
 
 #[test]
-fn backup_rm_removes_whole_sets_and_protects_newest_good_set() {
+fn backup_rm_deletes_all_volumes_of_a_backup_and_needs_force_for_newest_intact_one() {
     let host = Host::new();
     skep(host.lab.node(1), "volume create wal").ok();
     let good = host.skep("volume backup data wal").ok();

@@ -120,7 +120,7 @@ fn service_run_task_ends_with_its_client() {
 }
 
 #[test]
-fn service_run_survives_a_secret_update_and_ignores_a_blocked_service_update() {
+fn service_run_task_survives_secret_update_and_uses_old_spec_while_update_is_pending() {
     let lab = lab_with_stack();
     let manager = lab.node(1);
     let script = "until test -e /data/go; do sleep 0.1; done";

@@ -29,7 +29,7 @@ fn root_commands_read_data_root_from_settings_file_unless_overridden() {
 }
 
 #[test]
-fn commands_fail_while_the_run_directory_belongs_to_another_data_root() {
+fn commands_fail_when_run_root_is_in_use_with_a_different_data_root() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1).unwrap();
     let (node, mut other) = (&host.node, host.node.clone());

@@ -231,7 +231,7 @@ exec start-stop-daemon -S -c someone -p /nonexistent -x /bin/sh -- -ec '
     }
 
     #[test]
-    fn deploy_drops_no_request_in_failed_migration_or_rollback_after_prune() {
+    fn http_requests_all_succeed_during_failed_db_migration_deploy_and_stack_rollback() {
         let it = deploy_with_postgres();
         without_failed_requests(&it, || {
             for version in 2..=4 {

@@ -49,7 +49,7 @@ configs: {{sql: {{content: 'sql{sql} '}}, settings: {{content: 'app{settings} '}
 }
 
 #[test]
-fn stack_deploy_frees_port_before_reuse_and_rejected_plan_fails() {
+fn stack_deploy_moves_port_between_services_and_stack_plan_exits_1_on_port_conflict() {
     let lab = one_node();
     let file = |a: &str, b: &str| {
         format!(

@@ -85,7 +85,7 @@ fn wait_until_empty(node: &Node, line: &str) {
 }
 
 #[test]
-fn image_gc_removes_least_recently_used_image_only_with_leader() {
+fn image_gc_waits_for_reachable_leader_then_evicts_least_recently_used_image() {
     let lab = Lab::without_images(2).unwrap();
     let (manager, worker, _disk) = form_with_small_worker(&lab, &[]);
     push_and_pull(&lab, worker, &["first", "second", "third"], 3);
@@ -103,7 +103,7 @@ fn image_gc_removes_least_recently_used_image_only_with_leader() {
 }
 
 #[test]
-fn image_gc_on_full_disk_keeps_needed_and_unpullable_images() {
+fn image_gc_keeps_images_that_are_in_use_or_cannot_be_pulled_again() {
     let lab = Lab::new(2).unwrap();
     let (manager, worker, disk) = form_with_small_worker(&lab, &[]);
     // The worker gets an image from its peer, and ends up with the only copy.

@@ -116,7 +116,7 @@ fn manager_image_is_distributed_by_name_and_worker_image_only_by_digest() {
 }
 
 #[test]
-fn pulled_image_is_not_pinned_for_service_while_registry_is_down() {
+fn service_create_keeps_image_tag_without_digest_when_registry_is_unreachable() {
     let lab = Lab::without_images(1).unwrap();
     let one = lab.node(1);
     swarm::form(&lab, 1);
@@ -170,7 +170,7 @@ fn service_with_image_id_runs_where_image_exists_without_pulling() {
 }
 
 #[test]
-fn sole_image_peer_is_reported_while_unreachable_and_used_after_recovery() {
+fn task_error_names_unreachable_node_with_the_image_and_task_starts_once_reachable() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     swarm::form(&lab, 1);

@@ -40,7 +40,7 @@ fn on_own_host(node: &Node, prepare: &str, arguments: &[&str]) -> Finished {
 }
 
 #[test]
-fn mounted_docker_socket_outlives_every_api_process() {
+fn docker_socket_mounted_in_container_keeps_working_after_api_server_is_killed() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let api = Api::serve(node, "docker").unwrap();

@@ -23,7 +23,7 @@
 //! | CVE-2022-23648: an image's volume lies above its root | `image_volume_path_with_dot_dot_exposes_no_host_files` |
 //! | CVE-2022-24769, CVE-2022-27649, CVE-2022-27650: capabilities are inherited | `status_is_dockers_for_start_and_exec` |
 //! | CVE-2022-36109, CVE-2023-25173: a program has other groups than its user | `status_is_dockers_for_start_and_exec` |
-//! | CVE-2023-25153: an archive's documents fill the memory | `image_load_counts_each_read_of_a_config_file_against_the_memory_limit` |
+//! | CVE-2023-25153: an archive's documents fill the memory | `image_load_fails_once_repeated_config_reads_exceed_total_size_limit` |
 //! | CVE-2023-28840, CVE-2023-28841, CVE-2023-28842: an encrypted network carries plain text, or takes it | `encrypted_networks_carry_nothing_in_plain_text` |
 //! | CVE-2024-21626: a directory of the host's is left open | `working_directory_outside_is_refused`, `no_program_is_found_by_way_of_a_descriptor` |
 //! | CVE-2024-40635: a number as user is so large that it is root's | `users_groups_and_homes` |

@@ -36,7 +36,7 @@ volumes:
 ";
 
 #[test]
-fn x_skep_keys_toggle_settings_and_unprotected_volumes_get_warnings() {
+fn stack_deploy_applies_x_skep_options_and_warns_about_volumes_without_affinity() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let manager = lab.node(1);

@@ -372,7 +372,7 @@ impl Drop for Demo {
 }
 
 #[test]
-fn interrupted_demo_cleans_up_its_lab() {
+fn demo_removes_its_test_cluster_when_interrupted_after_creating_a_service() {
     Demo::start().interrupted_when("the demo to have a service", |demo, directory| {
         let output = demo.output();
         assert!(!output.contains("== ") || output.contains(&directory.display().to_string()), "{output}");
@@ -381,7 +381,7 @@ fn interrupted_demo_cleans_up_its_lab() {
 }
 
 #[test]
-fn demo_interrupted_during_setup_cleans_up_its_lab() {
+fn demo_removes_its_test_cluster_when_interrupted_while_filling_the_registry() {
     Demo::start().interrupted_when("the demo to fill its registry", |_, directory| {
         // The first layer of the first image.
         directory.join("registry/data/docker/registry/v2/blobs").exists()

@@ -39,7 +39,7 @@ fn warnings_fail_the_lint_but_not_the_build() {
 }
 
 #[test]
-fn any_failing_command_fails_a_parallel_run() {
+fn any_failing_command_makes_the_parallel_ci_script_exit_with_code_1() {
     assert_eq!(shell(".ci/beside 'echo a' 'echo b' 'echo c'").ok(), "c\na\nb");
     for commands in ["false true true", "true false true", "true true false"] {
         assert_eq!(shell(&format!(".ci/beside {commands}")).code, 1, "{commands}");

@@ -80,7 +80,7 @@ fn assert_works(node: &Node, context: &str) {
 }
 
 #[test]
-fn state_recovers_when_command_is_killed_before_any_step() {
+fn next_command_repairs_container_state_after_sigkill_at_any_step_of_a_command() {
     let lab = Lab::new(3).unwrap();
     let create = ["create", "--name", NAME, "-v", "/data", "-p", "8080:80", "busybox", "true"];
     let run = ["run", "-d", "--name", NAME, "-v", "/data", "busybox", "sleep", "1000"];

@@ -6,7 +6,7 @@ use skep_tests::images::tutorial;
 use skep_tests::{Lab, program, registry, sweep, wait_until};
 
 #[test]
-fn lab_nodes_reach_each_other_unless_partitioned() {
+fn test_cluster_partition_blocks_ping_between_nodes_until_healed() {
     let lab = Lab::without_images(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));
     let peer_address = two.address.to_string();
@@ -21,7 +21,7 @@ fn lab_nodes_reach_each_other_unless_partitioned() {
 }
 
 #[test]
-fn lab_registry_holds_tutorial_images() {
+fn test_registry_serves_every_tutorial_image_with_the_expected_digest() {
     let lab = Lab::new(1).unwrap();
     for image in tutorial::all().unwrap() {
         let address = lab.registry.address;
@@ -31,7 +31,7 @@ fn lab_registry_holds_tutorial_images() {
 }
 
 #[test]
-fn lab_leak_check_detects_container_leftovers() {
+fn test_harness_reports_leaked_veth_nftables_table_file_and_process() {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     assert_eq!(node.leftovers(), Vec::<String>::new());
@@ -56,7 +56,7 @@ fn lab_leak_check_detects_container_leftovers() {
 }
 
 #[test]
-fn dropping_lab_removes_its_processes_mounts_and_files() {
+fn dropping_test_cluster_kills_its_processes_and_removes_mounts_and_files() {
     let lab = Lab::without_images(1).unwrap();
     let directory = lab.directory().to_owned();
     assert!(!sweep::mounts_below(&directory).is_empty());

@@ -62,7 +62,7 @@ fn library_manual_matches_tested_example() {
 
 /// The example's `main` exits with its usage if it sees the arguments of a helper.
 #[test]
-fn program_that_embeds_the_engine_library_runs_the_api_agent_proxy_and_backups() {
+fn embedded_engine_example_runs_api_server_swarm_agent_http_proxy_and_backups() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let cli = |line: &str| node.skep(&line.split(' ').collect::<Vec<_>>()).ok();

@@ -11,7 +11,7 @@ fn repository() -> PathBuf {
 }
 
 #[test]
-fn demo_dependencies_are_unpacked_and_never_installed() {
+fn ci_deps_script_unpacks_missing_demo_packages_without_installing_them() {
     let directory = tempfile::tempdir().unwrap();
     let stub = |name: &str, script: &str| program::script(&directory.path().join(name), script).unwrap();
     // Only curl is installed. apt would add a dependency, and remove a package.

@@ -202,7 +202,7 @@ fn oci_spec_file_system_cases_pass() {
 }
 
 #[test]
-fn oci_spec_kernel_setting_cases_pass() {
+fn oci_runtime_applies_kernel_settings_as_the_spec_requires() {
     all_hold(include_str!("oci_cases/kernel.json"));
 }
 

@@ -145,7 +145,7 @@ fn scrape(node: &Node) -> Option<String> {
 }
 
 #[test]
-fn problems_toml_covers_every_alert_kind() {
+fn every_kind_listed_by_alert_kinds_has_a_test_case_in_problems_toml() {
     let (lab, table) = (Lab::without_images(1).unwrap(), table());
     swarm::init(lab.node(1));
     let mut covered = BTreeSet::new();

@@ -68,7 +68,7 @@ fn pull_executes_only_the_configured_credential_helper() {
 }
 
 #[test]
-fn swarm_executes_only_skep_and_task_commands() {
+fn swarm_agent_executes_no_external_binaries_except_container_commands() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let log = lab.directory().join("swarm.strace");

@@ -335,7 +335,7 @@ fn the_orchestrator_works_again_after_a_write_error_in_the_raft_log() {
 }
 
 #[test]
-fn manager_with_an_outdated_root_ca_is_not_advised_to_run_swarm_recover() {
+fn manager_that_missed_ca_rotation_does_not_suggest_swarm_recover() {
     let lab = Lab::new(3).unwrap();
     let (one, three) = (lab.node(1), lab.node(3));
     swarm::form(&lab, 3);

@@ -105,7 +105,7 @@ fn alternatives(path: &str) -> Vec<String> {
 }
 
 #[test]
-fn source_scan_skips_test_items_and_keeps_the_code_after_them() {
+fn strip_tests_and_comments_removes_cfg_test_items_but_keeps_following_code() {
     let source =
         "#[cfg(test)]\nmod tests;\nimpl A {\n    #[cfg(test)]\n    fn b() {\n        c();\n    }\n    // d\n}\n";
     assert_eq!(strip_tests_and_comments(source), "impl A {\n}\n");

@@ -210,7 +210,7 @@ fn rootless_commit_preserves_opaque_directories_and_owners() {
 }
 
 #[test]
-fn rootless_containers_survive_killed_namespace_keeper() {
+fn rootless_exec_and_run_work_after_process_holding_namespaces_is_killed() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 3);
     me.skep(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]).ok();
@@ -221,7 +221,7 @@ fn rootless_containers_survive_killed_namespace_keeper() {
 }
 
 #[test]
-fn rootless_container_process_is_killed_once_its_shim_and_namespace_keeper_are_gone() {
+fn rootless_restart_after_shim_crash_kills_the_orphaned_container_process() {
     let lab = Lab::shared(1);
     let me = User::on(&lab, 6);
     let run = ["run", "-d", "--name", "box", "--net", "none", "--restart", "always", "--user", "1000"];

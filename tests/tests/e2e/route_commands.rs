@@ -201,7 +201,7 @@ fn traefik_labels_cause_warnings_only_if_the_swarm_reads_them() {
 }
 
 #[test]
-fn stack_override_file_replaces_only_the_same_route_in_any_spelling() {
+fn stack_config_override_replaces_route_with_same_normalized_host_and_path() {
     let lab = Lab::without_images(1).unwrap();
     let merged = |base: &str, later: &str| {
         let [base, later] = [("base.yaml", base), ("later.yaml", later)].map(|(name, routes)| {

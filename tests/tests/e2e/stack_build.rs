@@ -162,7 +162,7 @@ fn stack_build_and_push_to_host_work_with_docker_as_builder() {
 }
 
 #[test]
-fn rejected_push_to_host_or_failed_stack_build_changes_nothing() {
+fn failed_image_push_to_host_or_stack_deploy_build_leaves_swarm_unchanged() {
     let fixture = Fixture::new(0);
     let push = |name| fixture.run("skep", &["image", "push", "--to-host", "-q", name]);
     fixture.laptop().skep(&["push", "--to-host", "busybox"]).fails_saying(1, &["SKEP_HOST"]);

@@ -99,7 +99,7 @@ fn create_server(node: &Node, name: &str, flags: &str) {
 }
 
 #[test]
-fn status_lists_service_that_stops_serving_without_failure() {
+fn status_reports_service_down_when_tasks_are_paused_completed_or_drained() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let _agent = start_manager(node);
@@ -185,7 +185,7 @@ fn status_reports_cron_job_as_failed_when_runs_pile_up() {
 }
 
 #[test]
-fn status_attributes_outage_to_last_failed_node() {
+fn status_node_filter_lists_down_services_under_the_node_that_failed_last() {
     let lab = Lab::new(3).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);

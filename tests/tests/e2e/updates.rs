@@ -259,7 +259,7 @@ fn service_update_does_not_wait_for_skipped_task_on_paused_node() {
 }
 
 #[test]
-fn service_update_does_not_wait_for_slot_that_gets_no_new_task() {
+fn service_update_does_not_hang_on_replicas_that_will_not_be_restarted() {
     let lab = with_services(&[
         "each --mode global --constraint node.labels.off!=1 nginx",
         "done --constraint node.hostname==node2 --restart-condition on-failure busybox true",

@@ -160,12 +160,12 @@ fn upgrade_reads_all_data_stored_by_first_release() {
 }
 
 #[test]
-fn upgrade_reads_all_data_stored_by_second_release() {
+fn current_version_reads_data_directory_written_by_skep_0_1_0() {
     open_stored_data(SECOND);
 }
 
 #[test]
-fn upgrade_reads_all_data_stored_by_third_release() {
+fn current_version_reads_data_directory_written_by_skep_0_2_0() {
     open_stored_data(THIRD);
 }
 
@@ -177,7 +177,7 @@ mod extended {
     use crate::volume_moves::skep;
 
     #[test]
-    fn backup_commands_work_with_leader_of_third_release() {
+    fn volume_backup_and_restore_work_when_swarm_leader_runs_skep_0_2_0() {
         let lab = Lab::without_images(1).unwrap();
         let node = lab.node(1);
         swarm::init(&node.clone().with_binary(THIRD.binary().unwrap()));
@@ -202,12 +202,12 @@ mod extended {
     }
 
     #[test]
-    fn running_swarm_of_second_release_is_upgraded() {
+    fn running_skep_0_1_0_swarm_upgrades_to_the_current_version() {
         upgrade_a_running_swarm(SECOND);
     }
 
     #[test]
-    fn running_swarm_of_third_release_is_upgraded() {
+    fn running_skep_0_2_0_swarm_upgrades_to_the_current_version() {
         upgrade_a_running_swarm(THIRD);
     }
 }

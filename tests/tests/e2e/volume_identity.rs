@@ -219,7 +219,7 @@ fn volume_prune_keeps_the_volumes_of_a_job_that_moved_to_another_node() {
 }
 
 #[test]
-fn prune_keeps_current_volume_copy_after_move_source_returns() {
+fn volume_prune_keeps_moved_volume_when_stale_copy_reappears_on_old_node() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);

@@ -206,7 +206,7 @@ mod backups {
     }
 
     #[test]
-    fn volume_set_is_backed_up_verified_checked_and_restored_together() {
+    fn volume_backup_of_two_volumes_runs_hooks_once_and_restores_both() {
         let lab = Lab::new(1).unwrap();
         let (node, repository) = (lab.node(1), Repository::directory(&lab));
         let run = |line: &str| skep(node, &repository.local(line));

@@ -101,7 +101,7 @@ fn wait_for_non_converging_stack_release_ends_and_reports_each_service() {
 }
 
 #[test]
-fn waits_end_for_a_skipped_global_job_and_for_tasks_that_do_not_stop() {
+fn service_update_returns_after_job_rollback_and_stack_rm_honors_timeout() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);

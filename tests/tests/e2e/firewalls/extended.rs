@@ -186,7 +186,7 @@ fn second_node_on_host_keeps_firewall_rules_of_first() {
 }
 
 #[test]
-fn upgrade_narrows_firewall_ports_of_version_0_2_0_and_reopens_none() {
+fn system_install_restricts_0_2_0_firewall_rules_and_keeps_deleted_ports_closed() {
     let lab = Lab::new(3).unwrap();
     let servers = boot(&lab, "--no-firewall");
     let [first, second] = &servers;

@@ -39,7 +39,7 @@ fn deprecated_items_are_in_the_compat_module_of_their_crate() {
 }
 
 #[test]
-fn blocking_work_uses_the_shared_run_blocking() {
+fn spawn_blocking_is_called_only_from_allowlisted_wrapper_modules() {
     // The simulator replaces the threads of `cluster`.
     assert_only_in(
         "",
@@ -62,7 +62,7 @@ fn http_clients_and_dns_resolver_come_from_skep_http() {
 }
 
 #[test]
-fn only_the_client_reads_archives_with_the_tar_crate() {
+fn tar_archive_reader_is_used_only_in_the_client_image_archive_module() {
     assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &["cli/client/src/images/archive.rs"]);
 }
 

@@ -6,7 +6,7 @@ use super::{alternatives, members, read, repository, sources};
 
 /// The table of invariants names the test that checks each one.
 #[test]
-fn invariants_table_names_existing_tests() {
+fn every_test_referenced_in_invariants_md_exists() {
     assert_held(&read("docs/design/invariants.md"));
 }
 

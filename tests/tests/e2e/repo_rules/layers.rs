@@ -78,7 +78,7 @@ fn architecture_map_shows_every_crate_above_its_dependencies() {
 /// `BuildKit::build`, `BuildRelay::server` and `ImageLoader` were released with the engine's error type.
 /// `BuildTarget::Directory` needs the extractor of `cp`, and no released parameter can pass it in.
 #[test]
-fn buildkit_imports_from_higher_layers_are_limited_to_an_allowlist() {
+fn buildkit_crate_imports_only_allowlisted_items_from_base_and_runtime_crates() {
     let allowed = ["skep_base::blocking::run_blocking", "skep_base::error", "skep_runtime::unpack_to_host_path"];
     let import = Regex::new(r"skep_(base|runtime)(::[a-z_]+)*").unwrap();
     let code: String = sources("image/buildkit").iter().map(|path| code(path)).collect();
@@ -87,7 +87,7 @@ fn buildkit_imports_from_higher_layers_are_limited_to_an_allowlist() {
 }
 
 #[test]
-fn front_ends_bypass_the_engine_only_in_listed_files() {
+fn cli_api_and_dashboard_access_runtime_directly_only_in_allowlisted_files() {
     let front_ends = "cli/{src,api,dashboard}/";
     // The statement `node.runtime()?;` does not match: it only reports an unusable state directory early.
     let handles = r"\S .*\.runtime\(\)|\.runtime\(\)\??[^?;]|\W(Runtime|ImageStore|Net|NetworkStore)::";
@@ -119,7 +119,7 @@ fn front_ends_bypass_the_engine_only_in_listed_files() {
 }
 
 #[test]
-fn only_the_worker_implements_the_swarm_executor() {
+fn executor_trait_is_implemented_only_in_the_worker_crate() {
     assert_only_in("{cli,cluster}/", r"impl (\w+::)*Executor for", &["cli/worker/"]);
 }
 

@@ -9,7 +9,7 @@ const COMMAND_LINE: &str = "cli/{src,client}/";
 const HELPER_DISPATCH: &str = "{runtime,cli/engine}/src/reexec.rs";
 
 #[test]
-fn libraries_read_the_environment_only_in_listed_files() {
+fn environment_variables_are_read_only_in_allowlisted_source_files() {
     assert_only_in(
         "",
         r"env::(\{[^}]*)?(var|args|home_dir)|of_current_process",
@@ -43,7 +43,7 @@ fn libraries_do_not_print_or_parse_flags() {
 }
 
 #[test]
-fn hidden_helper_commands_are_dispatched_in_reexec() {
+fn every_internal_subcommand_except_completion_is_handled_in_reexec_rs() {
     let (dispatcher, command) = (code("runtime/src/reexec.rs"), Regex::new(r#""__[a-z]+""#).unwrap());
     let commands = PRODUCT.iter().flat_map(|(_, code)| command.find_iter(code)).map(|name| name.as_str());
     let mut others: Vec<&str> = commands.filter(|name| !dispatcher.contains(&format!("{name} =>"))).collect();
@@ -84,7 +84,7 @@ fn subprocesses_are_spawned_only_in_listed_source_files() {
 }
 
 #[test]
-fn cluster_uses_no_kernel_interface_besides_files_and_sockets() {
+fn cluster_crate_does_not_use_libc_netlink_procfs_or_unsafe_code() {
     assert_only_in("cluster/", r#"\W(nix|libc|rustix|rtnetlink|libcontainer)::|unsafe_code|"/(proc|sys)/"#, &[]);
     assert_only_in("cluster/", r"skep_common::(\{[^}]*)?(dbus|id_map|overlay|procfs|sockets|subprocess)", &[]);
 }

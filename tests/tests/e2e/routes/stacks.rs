@@ -72,7 +72,7 @@ fn traefik_labels_can_be_turned_on_after_the_deploy() {
 }
 
 #[test]
-fn a_route_is_never_served_without_its_middleware() {
+fn proxy_returns_503_for_traefik_route_with_unsupported_or_missing_middleware() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     let router = |name: &str| {

@@ -40,7 +40,7 @@ fn volume(project: &Project<'_>, service: &str) -> String {
 }
 
 #[test]
-fn deploying_stack_config_output_keeps_each_stack_on_its_volumes() {
+fn stack_deploy_of_stack_config_output_names_volumes_after_the_target_stack() {
     let lab = Lab::new(1).unwrap();
     let project = start(&lab);
     project.run(&["stack", "deploy", "-c", "compose.yaml", "prod"]).ok();
