@@ -200,16 +200,18 @@ check: ## format, lints of Rust, shell, Python and JavaScript, the dashboard's t
 audit: ## security advisories and licences of the dependencies; needs cargo-deny and the internet
 	$(CARGO) deny check
 
-bench: deps-bench build ## against docker, podman, crun and runc; a part: make bench ROUNDS=3 ONLY=containers; or images (MIB=1200: larger ones), peers, stacks, releases, swarm, writes, failures, changes (of the data plane), traffic, proxy, churn, api, status, volumes (MIB=1024), install (after make dist; needs mmdebstrap)
-	$(CARGO) build --locked -p skep-tests --bin skep-bench
-	$(BUILD) -p skep-cli -p skep-engine --example writes
-	@# Apart: the tests of net want another tokio, with which all else would be compiled again.
-	$(BUILD) -p skep-net --example changes
-	@# As users have it: more of a file is in memory as long as it is where the linker has written it.
+# The parts `writes` and `changes` each run an example program. They are built separately, because the dev-dependencies of skep-net
+# enable other features of tokio, with which everything else would be compiled again.
+BENCH_EXAMPLES := $(filter writes changes,$(or $(ONLY),writes changes))
+bench: deps-bench $(if $(BINARY),,build) ## the benchmarks of docs/performance.md; one part: make bench ONLY=containers ROUNDS=3
+	$(COMPILE) --bin skep-bench
+	$(if $(filter writes,$(BENCH_EXAMPLES)),$(BUILD) -p skep-cli -p skep-engine --example writes)
+	$(if $(filter changes,$(BENCH_EXAMPLES)),$(BUILD) -p skep-net --example changes)
+	@# Measure a copy, as users have: more of the linker's own output file stays resident in memory.
 	install -D "$(or $(BINARY),$(RELEASE))" "$(TARGET)/bench/skep"
-	install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/"{writes,changes}
+	for name in $(BENCH_EXAMPLES); do install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/$$name"; done
 	SKEP_BIN="$(TARGET)/bench/skep" $(if $(ROUNDS),SKEP_BENCH_ROUNDS=$(ROUNDS)) $(if $(MIB),SKEP_BENCH_MIB=$(MIB)) \
-		$(TOOLS) "$(TARGET)/$(TRIPLE)/debug/skep-bench" $(ONLY)
+		$(TOOLS) "$(QUICK)/skep-bench" $(ONLY)
 
 # For the features of Linux 5.4, and socket mediation, which that list lacks: without it, `deny network alg` is dropped silently.
 apparmor-profile: ## recompile the profile of containers, with Debian's package apparmor
