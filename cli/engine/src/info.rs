@@ -121,7 +121,7 @@ pub fn version() -> Version {
         api_version: API_VERSION.to_owned(),
         os: "linux".to_owned(),
         arch: skep_common::host_architecture().to_owned(),
-        kernel_version: kernel_version,
+        kernel_version,
         ..Version::default()
     }
 }

@@ -623,7 +623,7 @@ fn to_port_config(port: &Port, published_port: Option<u32>) -> PortConfig {
         name: port.name.clone(),
         protocol: port.protocol.clone(),
         target_port: Some(u32::from(port.target)),
-        published_port: published_port,
+        published_port,
         publish_mode: Some(port.mode.clone().unwrap_or_else(|| "ingress".to_owned())),
         host_ip: Some(port.host_ip.clone().unwrap_or_default()),
         source: port.extensions.source.clone(),

@@ -67,7 +67,7 @@ pub(crate) fn create_request_from_flags(
     let body = CreateRequest {
         config,
         host_config: Some(HostConfig {
-            restart_policy: restart_policy,
+            restart_policy,
             network_mode,
             binds: Some((!binds.is_empty()).then_some(binds)),
             mounts: Some(mounts),

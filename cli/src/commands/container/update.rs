@@ -23,7 +23,7 @@ pub(crate) fn update_containers(node: &Node, args: &Flags) -> Result<i32> {
     if resources == Resources::default() && restart_policy.is_none() && args.kernel_memory.kernel_memory.is_none() {
         bail!("you must provide one or more flags when using this command");
     }
-    let request = UpdateRequest { resources, restart_policy: restart_policy, ..UpdateRequest::default() };
+    let request = UpdateRequest { resources, restart_policy, ..UpdateRequest::default() };
     let container_update = UpdateContainer::read(&request)?;
     node.runtime()?;
     for_each_name(&args.containers, |name| {

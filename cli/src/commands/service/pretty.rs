@@ -60,7 +60,7 @@ fn format_setting(value: &Value) -> String {
 
 /// Formats a duration given in nanoseconds; null if it is unset or equals `default_ns`.
 fn non_default_duration(duration_ns: Option<i64>, default_ns: Option<i64>) -> Value {
-    json!(duration_ns.filter(|duration_ns| Some(*duration_ns) != default).map(duration::display))
+    json!(duration_ns.filter(|duration_ns| Some(*duration_ns) != default_ns).map(duration::display))
 }
 
 fn write_service_details(text: &mut String, service: &Service, networks: &[Network]) -> std::fmt::Result {

@@ -19,7 +19,7 @@ pub(super) struct Problems {
 
 impl Problems {
     pub(super) fn new(status: Result<GetStatusResponse, String>) -> Self {
-        let GetStatusResponse { problems: problems, unchecked: skipped_checks, services, .. } =
+        let GetStatusResponse { problems, unchecked: skipped_checks, services, .. } =
             status.unwrap_or_else(|error| GetStatusResponse { unchecked: vec![error], ..GetStatusResponse::default() });
         let owner_id_of =
             |it: &Problem| if it.object_type == "node" { it.node_id.clone() } else { it.service_id.clone() };

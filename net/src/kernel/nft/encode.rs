@@ -414,21 +414,21 @@ fn put_set_port_expression(data: &mut Message, offset: u32) {
 
 fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
     match expression {
-        Expression::Meta { key, register: register }
-        | Expression::Conntrack { key, register: register }
-        | Expression::Route { key, register: register } => {
+        Expression::Meta { key, register }
+        | Expression::Conntrack { key, register }
+        | Expression::Route { key, register } => {
             data.u32_be_attribute(1, FIRST_WORD + register);
             data.u32_be_attribute(2, *key);
         }
-        Expression::SetMark { register: register } => {
+        Expression::SetMark { register } => {
             data.u32_be_attribute(2, 3);
             data.u32_be_attribute(3, FIRST_WORD + register);
         }
-        Expression::SetConnectionMark { register: register } => {
+        Expression::SetConnectionMark { register } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_MARK);
             data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + register);
         }
-        Expression::SetZone { register: register } => {
+        Expression::SetZone { register } => {
             data.u32_be_attribute(NFTA_CT_KEY, NFT_CT_ZONE);
             data.put_bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
             data.u32_be_attribute(NFTA_CT_SREG, FIRST_WORD + register);
@@ -437,12 +437,12 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(NFTA_OBJREF_IMM_TYPE, NFT_OBJECT_CT_TIMEOUT);
             data.string_attribute(NFTA_OBJREF_IMM_NAME, &time_out.name());
         }
-        Expression::DestinationType { register: register } => {
+        Expression::DestinationType { register } => {
             data.u32_be_attribute(1, FIRST_WORD + register);
             data.u32_be_attribute(2, 3);
             data.u32_be_attribute(3, 2);
         }
-        Expression::Payload { base, offset, length, register: register } => {
+        Expression::Payload { base, offset, length, register } => {
             for (attribute_type, value) in [(1, FIRST_WORD + register), (2, *base), (3, *offset), (4, *length)] {
                 data.u32_be_attribute(attribute_type, value);
             }
@@ -460,7 +460,7 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.put_nested(4, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, mask));
             data.put_nested(5, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, &vec![0; mask.len()]));
         }
-        Expression::Immediate { register: register, value } => {
+        Expression::Immediate { register, value } => {
             data.u32_be_attribute(1, FIRST_WORD + register);
             data.put_nested(2, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, value));
         }

@@ -113,7 +113,7 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default_action: u32, 
         add_range(*number, syscall_outcome(rules, name, default_action));
         add_range(number + 1, unconditional_outcome(default_action));
     }
-    let is_permissive = matches!(default, ACTION_ALLOW | ACTION_LOG);
+    let is_permissive = matches!(default_action, ACTION_ALLOW | ACTION_LOG);
     let unknown_syscall_action = if is_permissive { default_action } else { errno_action(libc::ENOSYS) };
     add_range(highest_listed + 1, unconditional_outcome(unknown_syscall_action));
     for (name, number) in arm_private_calls {
