@@ -8,8 +8,8 @@ use super::{check_syscall_result, take_fd_ownership};
 /// Lets the slave of a new pseudo-terminal be opened.
 pub(crate) fn unlock_pty_slave(pty_master: BorrowedFd<'_>) -> io::Result<()> {
     let lock_flag: libc::c_int = 0;
-    // SAFETY: TIOCSPTLCK reads one int, which outlives the call.
     check_syscall_result(
+        // SAFETY: TIOCSPTLCK reads one int, which outlives the call.
         unsafe { libc::ioctl(pty_master.as_raw_fd(), libc::TIOCSPTLCK, &raw const lock_flag) }.into(),
     )?;
     Ok(())
