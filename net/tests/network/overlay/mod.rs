@@ -744,7 +744,8 @@ fn id_prefix_of_two_overlays_is_ambiguous() {
         let mut desired = intent(&nodes, &nodes[0], &[]);
         let id = network("app0000000000000000000000c");
         desired.networks.push(OverlayIntent { id, name: "other".into(), vni: 4999, ..desired.networks[1].clone() });
-        nodes[0].run(|net| net.apply_node(&desired)).unwrap();
+        // The lookup reads the stored configuration, whether or not the copied network can be set up.
+        let _report = nodes[0].run(|net| net.apply_node(&desired)).unwrap();
         assert!(matches!(nodes[0].net.inspect_network("app0"), Err(Error::NetworkAmbiguous { count: 2, .. })));
         assert_eq!(nodes[0].net.inspect_network("app").unwrap().id.as_str(), APP);
         nodes[0].run(Net::teardown_node).unwrap();
