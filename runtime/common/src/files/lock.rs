@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -35,9 +36,26 @@ const HOLDER_CHECKS_MAX: u32 = 720;
 #[derive(Debug)]
 pub struct FileLock {
     file: File,
+    /// The process that took the lock. A forked child that drops its copy must not release its parent's lock.
+    owner_pid: u32,
+    /// Whether the descriptor was handed out, so that a duplicate of it may have to keep the lock.
+    is_fd_exposed: AtomicBool,
+}
+
+impl Drop for FileLock {
+    /// Unlocks explicitly. Closing is not enough while a child that another thread has forked has a copy of the descriptor.
+    fn drop(&mut self) {
+        if !*self.is_fd_exposed.get_mut() && self.owner_pid == std::process::id() {
+            self.file.unlock().ok();
+        }
+    }
 }
 
 impl FileLock {
+    fn new(file: File) -> Self {
+        Self { file, owner_pid: std::process::id(), is_fd_exposed: AtomicBool::new(false) }
+    }
+
     /// Takes the lock, creating the file (mode 0600) if needed and waiting for the current holder.
     ///
     /// # Errors
@@ -54,12 +72,12 @@ impl FileLock {
     pub fn directory(path: &Path) -> Result<Self, FileError> {
         let file = File::open(path).map_err(FileError::context("open", path))?;
         wait_for_holder(path, || file.try_lock()).map_err(FileError::context("lock", path))?;
-        Ok(Self { file })
+        Ok(Self::new(file))
     }
 
     fn lock_exclusive(path: &Path, is_interactive: bool) -> Result<Self, FileError> {
         loop {
-            let lock = Self { file: open_lock_file(path, true)? };
+            let lock = Self::new(open_lock_file(path, true)?);
             let lock_result =
                 if is_interactive { wait_for_holder(path, || lock.file.try_lock()) } else { lock.file.lock() };
             lock_result.map_err(FileError::context("lock", path))?;
@@ -115,7 +133,7 @@ impl FileLock {
     pub fn shared(path: &Path) -> Result<Self, FileError> {
         loop {
             // Open an existing file read-only: the file system may be read-only or frozen.
-            let lock = Self { file: File::open(path).or_else(|_| open_lock_file(path, true))? };
+            let lock = Self::new(File::open(path).or_else(|_| open_lock_file(path, true))?);
             let lock_result = match waiting::has_user() {
                 true => wait_for_holder(path, || lock.file.try_lock_shared()),
                 false => lock.file.lock_shared(),
@@ -188,7 +206,7 @@ impl FileLock {
 
     fn try_lock_file(file: File, path: &Path) -> Result<Option<Self>, FileError> {
         match file.try_lock() {
-            Ok(()) => Ok(Some(Self { file })),
+            Ok(()) => Ok(Some(Self::new(file))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(source)) => Err(FileError::context("lock", path)(source)),
         }
@@ -198,6 +216,7 @@ impl FileLock {
 impl AsFd for FileLock {
     /// A duplicate of this descriptor, in any process, also holds the lock.
     fn as_fd(&self) -> BorrowedFd<'_> {
+        self.is_fd_exposed.store(true, Ordering::Relaxed);
         self.file.as_fd()
     }
 }
@@ -256,13 +275,6 @@ fn open_lock_file(path: &Path, create: bool) -> Result<File, FileError> {
 mod tests {
     use super::*;
 
-    /// Retries until the lock is free: a child forked by another test holds a copy of every lock until it execs.
-    fn takes_at_last(attempt: impl Fn() -> Result<Option<FileLock>, FileError>) {
-        while attempt().unwrap().is_none() {
-            std::thread::yield_now();
-        }
-    }
-
     #[test]
     fn exclusive_file_lock_blocks_others_until_dropped() {
         let directory = tempfile::tempdir().unwrap();
@@ -275,9 +287,33 @@ mod tests {
         assert!(FileLock::attempt_existing(&path).unwrap().is_none());
         assert!(FileLock::existing_within(&path, Duration::from_millis(20)).unwrap().is_none());
         drop(guard);
-        takes_at_last(|| FileLock::attempt_existing(&path));
-        takes_at_last(|| FileLock::try_exclusive(&path));
-        takes_at_last(|| FileLock::existing_within(&path, Duration::ZERO));
+        assert!(FileLock::attempt_existing(&path).unwrap().is_some());
+        assert!(FileLock::try_exclusive(&path).unwrap().is_some());
+        assert!(FileLock::existing_within(&path, Duration::ZERO).unwrap().is_some());
+    }
+
+    #[test]
+    fn dropped_file_lock_is_released_while_a_forked_child_has_its_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        for take_lock in [FileLock::exclusive, FileLock::shared] {
+            let lock = take_lock(&path).unwrap();
+            // Like fork(2), this shares the open file description, to which the lock belongs.
+            let _inherited_file = lock.file.try_clone().unwrap();
+            drop(lock);
+            assert!(FileLock::try_exclusive(&path).unwrap().is_some());
+        }
+    }
+
+    #[test]
+    fn forked_child_does_not_release_the_file_lock_of_its_parent() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        let lock = FileLock::exclusive(&path).unwrap();
+        let mut copy_in_child = FileLock::new(lock.file.try_clone().unwrap());
+        copy_in_child.owner_pid += 1;
+        drop(copy_in_child);
+        assert!(FileLock::try_exclusive(&path).unwrap().is_none());
     }
 
     #[test]
@@ -316,7 +352,7 @@ mod tests {
         let (one, other) = (FileLock::shared(&path).unwrap(), FileLock::shared(&path).unwrap());
         assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         drop((one, other));
-        takes_at_last(|| FileLock::try_exclusive(&path));
+        assert!(FileLock::try_exclusive(&path).unwrap().is_some());
     }
 
     #[test]
@@ -328,7 +364,8 @@ mod tests {
         drop(lock);
         assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         drop(copy);
-        takes_at_last(|| FileLock::try_exclusive(&path));
+        // This waits, because a child forked by another test holds a copy of the descriptor until it execs.
+        assert!(FileLock::existing_within(&path, Duration::from_secs(60)).unwrap().is_some());
     }
 
     #[test]
