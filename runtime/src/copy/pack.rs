@@ -24,6 +24,8 @@ use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
 /// The extended attribute that holds file capabilities.
 pub(super) const CAPABILITY: &str = "security.capability";
+/// In a layer, an entry named `.wh.NAME` deletes the file `NAME` of the layers below.
+const WHITEOUT_PREFIX: &str = ".wh.";
 
 /// Packs `path` below `root`. Entry names start with its base name, with `./` for contents only, or with `/` for the
 /// root: the Docker client renames entries by this prefix.
@@ -113,9 +115,18 @@ impl<'a> Packer<'a> {
     /// Appends a change as a layer entry, without recursing; a deletion becomes a whiteout.
     fn append_change(&mut self, change: &Change<'_>) -> io::Result<()> {
         if change.kind != ChangeKind::Deleted {
+            // When the layer is unpacked, such a file would vanish, and so would the file that the rest of its name refers to.
+            if change.entry_name.to_bytes().starts_with(WHITEOUT_PREFIX.as_bytes()) {
+                let message = format!(
+                    "an image cannot hold {:?}, because a name that starts with {WHITEOUT_PREFIX} marks a deleted file: \
+                     rename or remove it",
+                    Path::new("/").join(change.path)
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+            }
             return self.append_entry(change.parent, change.entry_name, change.path).map(drop);
         }
-        let mut whiteout = OsString::from(".wh.");
+        let mut whiteout = OsString::from(WHITEOUT_PREFIX);
         whiteout.push(OsStr::from_bytes(change.entry_name.to_bytes()));
         let mut header = Header::new_gnu();
         header.set_entry_type(EntryType::Regular);

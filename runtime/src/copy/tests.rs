@@ -556,3 +556,13 @@ fn cp_gives_repeated_directory_the_mtime_of_its_last_entry() {
     put(&to, "/", &hostile(&[("d", Directory, ""), ("pax", XHeader, "11 mtime=7\n"), ("d", Directory, "")])).unwrap();
     assert_eq!(fs::metadata(to.path("d")).unwrap().mtime(), 7);
 }
+
+#[test]
+fn commit_rejects_file_whose_name_would_be_read_as_a_whiteout() {
+    for name in [".wh.file", ".wh..wh..opq"] {
+        let fixture = written();
+        fs::write(fixture.path("upper").join(name), "data").unwrap();
+        let error = pack::pack_changes(&fixture.path("upper"), &fixture.path("image"), &mut Vec::new()).unwrap_err();
+        assert!(error.to_string().starts_with(&format!("an image cannot hold \"/{name}\"")), "{error}");
+    }
+}
