@@ -190,6 +190,9 @@ impl<'a> Packer<'a> {
 
     /// Stores the target byte for byte. `Builder::append_link` would normalize it as a path.
     fn append_symlink(&mut self, status: &FileStat, name: &Path, target: &[u8]) -> io::Result<()> {
+        if self.append_if_hard_link(status, name)? {
+            return Ok(());
+        }
         append_pax_header(&mut self.archive, name, None)?;
         let mut header = tar_header_from_stat(status, EntryType::Symlink, self.ids);
         let inline_length = target.len().min(header.as_old().linkname.len());
@@ -222,26 +225,34 @@ impl<'a> Packer<'a> {
         Ok(())
     }
 
+    /// Appends a hard link if the archive already has the inode under another name. Returns whether it did.
+    fn append_if_hard_link(&mut self, status: &FileStat, name: &Path) -> io::Result<bool> {
+        if status.st_nlink <= 1 {
+            return Ok(false);
+        }
+        match self.names.entry((status.st_dev, status.st_ino)) {
+            Entry::Occupied(mut first_link) => {
+                let (first_name, remaining_links) = first_link.get_mut();
+                *remaining_links -= 1;
+                append_pax_header(&mut self.archive, name, None)?;
+                let mut header = tar_header_from_stat(status, EntryType::Link, self.ids);
+                self.archive.append_link(&mut header, name, first_name)?;
+                if *remaining_links == 0 {
+                    first_link.remove();
+                }
+                Ok(true)
+            }
+            Entry::Vacant(vacant_entry) => {
+                vacant_entry.insert((name.to_owned(), status.st_nlink - 1));
+                Ok(false)
+            }
+        }
+    }
+
     fn append_file(&mut self, file: &File, name: &Path) -> io::Result<()> {
         let status = fstat(file)?;
-        if file_type_of(&status) != SFlag::S_IFREG {
+        if file_type_of(&status) != SFlag::S_IFREG || self.append_if_hard_link(&status, name)? {
             return Ok(());
-        }
-        if status.st_nlink > 1 {
-            match self.names.entry((status.st_dev, status.st_ino)) {
-                Entry::Occupied(mut first_link) => {
-                    let (first_name, remaining_links) = first_link.get_mut();
-                    *remaining_links -= 1;
-                    append_pax_header(&mut self.archive, name, None)?;
-                    let mut header = tar_header_from_stat(&status, EntryType::Link, self.ids);
-                    let result = self.archive.append_link(&mut header, name, first_name);
-                    if *remaining_links == 0 {
-                        first_link.remove();
-                    }
-                    return result;
-                }
-                Entry::Vacant(vacant_entry) => _ = vacant_entry.insert((name.to_owned(), status.st_nlink - 1)),
-            }
         }
         append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
         let size = u64::try_from(status.st_size).unwrap_or(0);
@@ -259,6 +270,10 @@ impl<'a> Packer<'a> {
             // Skip sockets, which are useless without their listening process.
             _ => return Ok(()),
         };
+        // Devices stay separate entries, because a copy to the host may skip them, and could then not create a link to one.
+        if kind == EntryType::Fifo && self.append_if_hard_link(status, name)? {
+            return Ok(());
+        }
         let mut header = tar_header_from_stat(status, kind, self.ids);
         let to_u32 =
             |number: u64| u32::try_from(number).map_err(|_| io::Error::other("its device number is too large"));

@@ -566,3 +566,31 @@ fn commit_rejects_file_whose_name_would_be_read_as_a_whiteout() {
         assert!(error.to_string().starts_with(&format!("an image cannot hold \"/{name}\"")), "{error}");
     }
 }
+
+#[test]
+fn cp_does_not_replace_a_named_pipe_or_socket_that_is_its_destination() {
+    let to = TestDirectory::new();
+    nix::unistd::mkfifo(&to.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let _socket = std::os::unix::net::UnixListener::bind(to.path("socket")).unwrap();
+    for (name, message) in [("fifo", "is a named pipe"), ("socket", "is a socket")] {
+        let error = put(&to, name, &packed(&source(), "/a/run", false)).unwrap_err();
+        assert!(error.to_string().contains(message), "{error}");
+        assert!(!fs::metadata(to.path(name)).unwrap().is_file());
+    }
+}
+
+#[test]
+fn cp_keeps_hard_links_between_symlinks_and_between_named_pipes() {
+    let (from, to) = (TestDirectory::new(), TestDirectory::new());
+    nix::unistd::mkfifo(&from.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    symlink("missing", from.path("link")).unwrap();
+    let pairs = [("fifo", "second-fifo"), ("link", "second-link")];
+    for (first, second) in pairs {
+        fs::hard_link(from.path(first), from.path(second)).unwrap();
+    }
+    put(&to, "/", &packed(&from, "/.", false)).unwrap();
+    let inode = |name: &str| fs::symlink_metadata(to.path(name)).unwrap().ino();
+    for (first, second) in pairs {
+        assert_eq!(inode(first), inode(second), "{first}");
+    }
+}

@@ -147,8 +147,14 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
         if placement != Placement::Onto {
             return Err(if status.is_none() { Errno::ENOENT.into() } else { super::not_a_directory_error() });
         }
-        if status.is_some_and(|status| [SFlag::S_IFCHR, SFlag::S_IFBLK].contains(&file_type_of(&status))) {
-            let message = "the destination is a device, which a copy would replace: name a file or a directory";
+        let special_file = status.as_ref().and_then(|status| match file_type_of(status) {
+            SFlag::S_IFCHR | SFlag::S_IFBLK => Some("a device"),
+            SFlag::S_IFIFO => Some("a named pipe"),
+            SFlag::S_IFSOCK => Some("a socket"),
+            _ => None,
+        });
+        if let Some(kind) = special_file {
+            let message = format!("the destination is {kind}, which a copy would replace: name a file or a directory");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         if is_directory.is_none() && split_path.as_directory && !source_is_dir {
