@@ -10,6 +10,7 @@
 mod changes;
 mod pack;
 mod status;
+mod tmpfs_guard;
 mod unpack;
 
 use std::fs::File;
@@ -31,6 +32,7 @@ use crate::runtime::Runtime;
 
 pub use changes::{Change, ChangeKind};
 pub use status::PathStatus;
+use tmpfs_guard::TmpfsGuard;
 pub use unpack::Placement;
 
 /// The maximum directory depth to copy. Real trees are far shallower; an endless one would exhaust the agent's
@@ -69,7 +71,7 @@ impl Runtime {
     /// [`Error::NoSuchPath`] if `path` does not exist in the container.
     pub fn path_status(&self, name_or_id: &str, path: &str) -> Result<PathStatus> {
         let mut path_stat = None;
-        self.with_container_root(name_or_id, path, FileScope::All, |root| {
+        self.with_container_root(name_or_id, path, FileScope::All, |root, _| {
             path_stat = Some(status::stat_path(root, path)?);
             Ok(())
         })?;
@@ -88,7 +90,7 @@ impl Runtime {
         follow_link: bool,
         archive: &mut (dyn Write + Send),
     ) -> Result<()> {
-        let record = self.with_container_root(name_or_id, path, FileScope::All, |root| {
+        let record = self.with_container_root(name_or_id, path, FileScope::All, |root, _| {
             pack::pack_path(root, path, follow_link, archive)
         })?;
         self.journal().record_container_event(&record, "archive-path", &[]);
@@ -111,10 +113,11 @@ impl Runtime {
             Owner::OfArchive => None,
             Owner::User => Some(self.record(name_or_id)?.0.resolved.user).filter(|user| !user.is_empty()),
         };
-        let copy_into_root = |root: &Root| {
+        let copy_into_root = |root: &Root, tmpfs_guard: &TmpfsGuard| {
             let user = user.map(|spec| resolve_in_root(root, &User { spec, ..User::default() })).transpose();
             let user = user.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.message))?;
-            unpack::unpack_to_container(root, path, placement, user.map(|user| (user.uid, user.gid)), archive)
+            let owner = user.map(|user| (user.uid, user.gid));
+            unpack::unpack_to_container(root, path, placement, owner, tmpfs_guard, archive)
         };
         let record = self.with_container_root(name_or_id, path, FileScope::All, copy_into_root)?;
         self.journal().record_container_event(&record, "extract-to-dir", &[]);
@@ -127,7 +130,7 @@ impl Runtime {
     /// [`Error::InvalidConfig`] for an unknown user or group.
     pub fn check_user(&self, name_or_id: &str, user: &str) -> Result<()> {
         let mut resolve_error = None;
-        self.with_container_root(name_or_id, "/etc/passwd", FileScope::All, |root| {
+        self.with_container_root(name_or_id, "/etc/passwd", FileScope::All, |root, _| {
             resolve_error = resolve_in_root(root, &User { spec: user.to_owned(), ..User::default() }).err();
             Ok(())
         })?;
@@ -139,7 +142,7 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn export(&self, name_or_id: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record = self.with_container_root(name_or_id, "/", FileScope::Own, |root| {
+        let record = self.with_container_root(name_or_id, "/", FileScope::Own, |root, _| {
             pack::pack_directory_contents(root, archive)
         })?;
         self.journal().record_container_event(&record, "export", &[]);
@@ -242,7 +245,7 @@ impl Runtime {
         name_or_id: &str,
         path: &str,
         file_scope: FileScope,
-        work: impl FnOnce(&Root) -> io::Result<()> + Send,
+        work: impl FnOnce(&Root, &TmpfsGuard) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
         let to_copy_error = |source: io::Error| match source.kind() {
@@ -250,6 +253,7 @@ impl Runtime {
             _ => Error::Copy { path: path.to_owned(), source },
         };
         if let Some(init_process) = state.init.filter(|_| state.status.is_active()) {
+            let work = |root: &Root| work(root, &TmpfsGuard::default());
             // The PID may have been reused by the time a `/proc` entry is opened.
             let not_running_error = || Error::NotRunning(record.id.clone());
             let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init_process.pid));
@@ -290,7 +294,7 @@ impl Runtime {
                     self.mount_volumes_for_thread(&record)?;
                 }
                 let root = mount_stopped_container_files(&rootfs, &mounts)?;
-                work(&root).map_err(to_copy_error)
+                work(&root, &TmpfsGuard::for_stopped_container(&root, &mounts)).map_err(to_copy_error)
             })
         })?;
         Ok(record)

@@ -6,6 +6,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat, renameat};
@@ -18,6 +19,7 @@ use skep_common::names::random_id;
 use skep_image::archive::{Archive, Entry, Kind, Options};
 
 use super::pack::CAPABILITY;
+use super::tmpfs_guard::TmpfsGuard;
 use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 
@@ -43,7 +45,7 @@ enum Owners {
     /// The owner recorded in the archive.
     OfArchive,
     /// All extracted files are owned by the specified UID and GID.
-    Given(u32, u32),
+    Fixed(u32, u32),
     /// The calling user owns the files. Devices are skipped, and privileges such as setuid and setgid are dropped.
     Caller,
 }
@@ -55,10 +57,11 @@ pub(super) fn unpack_to_container(
     path: &str,
     placement: Placement,
     owner: Option<(u32, u32)>,
+    tmpfs_guard: &TmpfsGuard,
     archive: &mut dyn Read,
 ) -> io::Result<()> {
-    let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Given(user, group));
-    unpack_archive(root, path, placement, archive, owners, |target| Ok((root.try_clone()?, target.directory.clone())))
+    let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Fixed(user, group));
+    unpack_archive(root, path, placement, archive, owners, tmpfs_guard, |target| Ok((root.try_clone()?, target.directory.clone())))
         .map(drop)
 }
 
@@ -66,7 +69,7 @@ pub(super) fn unpack_to_container(
 /// the number of skipped devices.
 pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
-    unpack_archive(root, path, Placement::Onto, archive, owners, |target| {
+    unpack_archive(root, path, Placement::Onto, archive, owners, &TmpfsGuard::default(), |target| {
         let directory = root.resolve_path(&target.directory, Links::Follow, Missing::Fail)?;
         Ok((Root::from_fd(directory), "/".to_owned()))
     })
@@ -87,6 +90,7 @@ fn unpack_archive(
     placement: Placement,
     archive: &mut dyn Read,
     owners: Owners,
+    tmpfs_guard: &TmpfsGuard,
     open_destination: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
     let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
@@ -101,10 +105,11 @@ fn unpack_archive(
         directory,
         base: None,
         owners,
-        replaces: may_replace_kind,
+        may_replace_kind,
+        tmpfs_guard,
         parent: None,
-        times: Vec::new(),
-        left_out: 0,
+        directory_mtimes: Vec::new(),
+        skipped_devices: 0,
     };
     if let (Some(name), Some(entry)) = (target.name, &next_entry) {
         unpacker.base = Some((path_components(&entry.path)?, name));
@@ -187,7 +192,7 @@ fn resolve_copy_destination(root: &Root, path: &str, source_is_dir: bool, placem
     Err(Errno::ELOOP.into())
 }
 
-struct Unpacker {
+struct Unpacker<'a> {
     root: Root,
     /// The destination directory, relative to the root.
     directory: String,
@@ -195,13 +200,14 @@ struct Unpacker {
     base: Option<(Vec<String>, String)>,
     owners: Owners,
     /// Whether a directory may replace a non-directory and vice versa.
-    replaces: bool,
-    /// The previous entry's parent directory, cached because the next entry often shares it.
-    parent: Option<(String, OwnedFd)>,
+    may_replace_kind: bool,
+    tmpfs_guard: &'a TmpfsGuard,
+    /// The previous entry's parent directory, cached because the next entry often shares it: its path, its resolved path for
+    /// `tmpfs_guard`, and its descriptor.
+    parent: Option<(String, PathBuf, OwnedFd)>,
     /// Directory modification times, which are set last, after all entries are written.
-    times: Vec<(String, (i64, u32))>,
-    /// The number of skipped devices.
-    left_out: usize,
+    directory_mtimes: Vec<(String, (i64, u32))>,
+    skipped_devices: usize,
 }
 
 /// An entry's path components.
@@ -224,7 +230,7 @@ fn path_components(name: &[u8]) -> io::Result<Vec<String>> {
     }
 }
 
-impl Unpacker {
+impl Unpacker<'_> {
     /// Where an entry goes, below the root.
     fn rebase_entry_path(&self, mut components: Vec<String>) -> Vec<String> {
         if let Some((base_components, name)) = &self.base
@@ -254,54 +260,69 @@ impl Unpacker {
     ) -> io::Result<()> {
         let kind = entry.kind;
         if self.owners == Owners::Caller && matches!(kind, Kind::CharacterDevice | Kind::BlockDevice) {
-            self.left_out += 1;
+            self.skipped_devices += 1;
             return Ok(());
         }
-        if self.parent.as_ref().is_none_or(|(cached_path, _)| *cached_path != parent_path) {
-            let parent_fd = self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory)?;
-            self.parent = Some((parent_path, parent_fd));
+        let cached_parent = self.parent.take().filter(|(cached_path, ..)| *cached_path == parent_path);
+        let (resolved_parent, parent_fd) = match cached_parent {
+            Some((_, resolved_parent, parent_fd)) => (resolved_parent, Some(parent_fd)),
+            None => (self.tmpfs_guard.resolve_directory(&self.root, &parent_path), None),
+        };
+        self.tmpfs_guard.check(&resolved_parent.join(name), kind == Kind::Directory)?;
+        let create_parent = || self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory);
+        let parent_fd = parent_fd.map_or_else(create_parent, Ok)?;
+        self.create_entry_at(archive, entry, &parent_fd, name)?;
+        if kind == Kind::Directory {
+            self.directory_mtimes.push((path.to_owned(), entry.mtime));
         }
-        let Some((_, parent_path)) = &self.parent else { return Ok(()) };
+        self.parent = Some((parent_path, resolved_parent, parent_fd));
+        Ok(())
+    }
+
+    fn create_entry_at(
+        &self,
+        archive: &mut Archive<impl BufRead>,
+        entry: &Entry,
+        parent: &OwnedFd,
+        name: &str,
+    ) -> io::Result<()> {
+        let kind = entry.kind;
         let entry_name = CString::new(name)?;
-        let existing_stat = fstatat(parent_path, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
+        let existing_stat = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
         let owner = match self.owners {
             Owners::OfArchive => Some(self.host_owner(entry.owner()?)?),
-            Owners::Given(user, group) => Some(self.host_owner((user, group))?),
+            Owners::Fixed(user, group) => Some(self.host_owner((user, group))?),
             Owners::Caller => None,
         };
         let merges_directory = !matches!(kind, Kind::File | Kind::HardLink)
             && remove_conflicting_entry(
-                parent_path,
+                parent,
                 &entry_name,
                 existing_stat.as_ref(),
                 kind == Kind::Directory,
-                self.replaces,
+                self.may_replace_kind,
             )?;
         let owner_only_mode = Mode::S_IRUSR | Mode::S_IWUSR;
-        let mknod = |kind, device| mknodat(parent_path, entry_name.as_c_str(), kind, owner_only_mode, device);
+        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, owner_only_mode, device);
         match kind {
             Kind::Directory if merges_directory => {}
-            Kind::Directory => mkdirat(parent_path, entry_name.as_c_str(), Mode::S_IRWXU)?,
+            Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
-                return create_regular_file(parent_path, &entry_name, existing_stat.as_ref(), self.replaces, |file| {
+                return create_regular_file(parent, &entry_name, existing_stat.as_ref(), self.may_replace_kind, |file| {
                     write_content(archive, entry, file)?;
                     Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
                 });
             }
-            Kind::Symlink => symlinkat(entry.link.as_slice(), parent_path, entry_name.as_c_str())?,
+            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
             Kind::HardLink => {
-                return self.create_hard_link(&entry.link, parent_path, &entry_name, existing_stat.as_ref());
+                return self.create_hard_link(&entry.link, parent, &entry_name, existing_stat.as_ref());
             }
             Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
             Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
             Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
             Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
         }
-        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent_path.as_fd(), name.as_bytes()))?;
-        if kind == Kind::Directory {
-            self.times.push((path.to_owned(), entry.mtime));
-        }
-        Ok(())
+        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))
     }
 
     /// Sets the owner, mode and times, and a regular file's capabilities.
@@ -350,19 +371,19 @@ impl Unpacker {
         {
             return Ok(());
         }
-        remove_conflicting_entry(parent, entry_name, existing_stat, false, self.replaces)?;
+        remove_conflicting_entry(parent, entry_name, existing_stat, false, self.may_replace_kind)?;
         Ok(linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty())?)
     }
 
     /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
     fn restore_directory_times(self) -> usize {
-        for (path, time) in &self.times {
+        for (path, time) in &self.directory_mtimes {
             if let Ok(dir_fd) = self.root.resolve_path(path, Links::Follow, Missing::Fail) {
                 let changes = Changes { atime: Some(*time), mtime: Some(*time), ..Changes::default() };
                 changes.apply(attributes::Target::Handle(dir_fd.as_fd())).ok();
             }
         }
-        self.left_out
+        self.skipped_devices
     }
 }
 

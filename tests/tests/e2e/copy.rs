@@ -123,3 +123,29 @@ fn cp_into_submount_of_read_only_mount_is_rejected() {
     copy_to("reads:/lent/deep/below/").fails_saying(1, &["ead-only"]);
     copy_to("reads:/open/").ok();
 }
+
+#[test]
+fn cp_into_tmpfs_of_stopped_container_is_rejected() {
+    let lab = Lab::shared(1);
+    let node = lab.node(1);
+    let host_dir = lab.directory().join("copies-to-tmpfs");
+    fs::create_dir_all(host_dir.join("tree/scratch/deep/volume")).unwrap();
+    fs::write(host_dir.join("tree/scratch/deep/volume/file"), "content").unwrap();
+    let (tree, file) = (format!("{}/tree/.", host_dir.display()), format!("{}/file", host_dir.display()));
+    fs::write(&file, "content").unwrap();
+    let mounts = ["--tmpfs", "/scratch", "--tmpfs", "/tmp", "-v", "/scratch/deep/volume"];
+    node.skep(&[&["run", "-d", "--name", "with-tmpfs"], &mounts[..], &["busybox", "sleep", "1000"]].concat()).ok();
+    node.skep(&["exec", "with-tmpfs", "ln", "-s", "/tmp", "/link"]).ok();
+    node.skep(&["cp", &file, "with-tmpfs:/tmp"]).ok();
+    node.skep(&["kill", "with-tmpfs"]).ok();
+    node.skep(&["wait", "with-tmpfs"]).ok();
+
+    for path in ["/tmp", "/link/file", "/scratch/deep"] {
+        node.skep(&["cp", &file, &format!("with-tmpfs:{path}")]).fails_saying(1, &["a tmpfs hides this path"]);
+    }
+    // A volume below the tmpfs keeps its files.
+    node.skep(&["cp", &tree, "with-tmpfs:/"]).ok();
+    node.skep(&["start", "with-tmpfs"]).ok();
+    assert_eq!(node.skep(&["exec", "with-tmpfs", "cat", "/scratch/deep/volume/file"]).ok(), "content");
+    node.skep(&["rm", "-f", "-v", "with-tmpfs"]).ok();
+}
