@@ -39,7 +39,7 @@ use crate::error::{Error, Result};
 use crate::filters::Filters;
 use crate::time::{parse_time_arg, rfc3339};
 #[doc(hidden)]
-pub use compressed::decompress_archive;
+pub use compressed::{decompress_archive, decompress_verified_archive};
 #[allow(deprecated)]
 pub use skep_buildkit::BuildNews;
 pub use skep_buildkit::{

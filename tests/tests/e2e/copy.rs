@@ -53,8 +53,16 @@ fn cp_copies_files_into_and_out_of_containers() {
     assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/deep/file"]).ok(), "content");
     let compressed = path("tree.tar.gz");
     program::run(Command::new("tar").args(["-czf", &compressed, "-C", &path(""), "tree"])).unwrap().ok();
-    assert!(command.stdin(fs::File::open(compressed).unwrap()).status().unwrap().success());
+    assert!(command.stdin(fs::File::open(&compressed).unwrap()).status().unwrap().success());
     assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/tree/deep/file"]).ok(), "content");
+    // An archive with a wrong checksum replaces nothing.
+    node.skep(&["exec", "copied", "sh", "-c", "echo edited > /unpacked/tree/deep/file"]).ok();
+    let mut damaged = fs::read(&compressed).unwrap();
+    let checksum_offset = damaged.len() - 8;
+    damaged[checksum_offset] ^= 1;
+    fs::write(&compressed, damaged).unwrap();
+    assert!(!command.stdin(fs::File::open(&compressed).unwrap()).status().unwrap().success());
+    assert_eq!(node.skep(&["exec", "copied", "cat", "/unpacked/tree/deep/file"]).ok(), "edited");
 
     // Copy the entire root of a running container, except for the kernel's files.
     let root_copy = node.skep(&["cp", "copied:/", &path("whole")]);

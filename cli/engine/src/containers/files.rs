@@ -8,7 +8,7 @@ use skep_runtime::{ChangeKind, Owner, Placement};
 use crate::docker::container::{Change, PathStat};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::compressed::decompress_archive;
+use crate::images::compressed::decompress_verified_archive;
 use crate::time::rfc3339;
 
 impl Engine {
@@ -52,6 +52,8 @@ impl Engine {
     ) -> Result<()> {
         let placement = if replace_destination { Placement::InPlaceOf } else { Placement::Within };
         let runtime = self.runtime()?;
+        let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the archive: {error}"));
+        let mut archive = decompress_verified_archive(archive, &self.roots().root).map_err(read_error)?;
         let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
         thread::scope(|scope| {
             let extract_thread = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
@@ -61,16 +63,14 @@ impl Engine {
                 Ok(())
             });
             let extract_thread = extract_thread.map_err(Error::Pipe)?;
-            let write_result = decompress_archive(archive).and_then(|mut archive| io::copy(&mut archive, &mut writer));
+            let write_result = io::copy(&mut archive, &mut writer);
             drop(writer);
             let extract_result = extract_thread.join().unwrap_or_else(|_| {
                 Err(skep_runtime::Error::System { call: "copy", source: io::ErrorKind::Interrupted.into() })
             });
             match write_result {
                 // On a broken pipe the extracting thread failed first, and its error is the one to report.
-                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                    Err(Error::bad_argument(format!("cannot read the archive: {error}")))
-                }
+                Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(read_error(error)),
                 _ => Ok(extract_result?),
             }
         })

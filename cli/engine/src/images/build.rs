@@ -207,6 +207,8 @@ impl BuildDir {
         let name = context.display().to_string();
         let mut files = decompress_archive(&mut *archive).map_err(read_error)?;
         skep_runtime::unpack_to_host_path(&name, true, &mut files).map_err(read_error)?;
+        // A compressed context's checksum follows its last file.
+        io::copy(&mut files, &mut io::sink()).map_err(read_error)?;
         drop(files);
         // Drain the request body: a client disconnect is not detected while part of it is unread.
         io::copy(archive, &mut io::sink()).map_err(read_error)?;

@@ -1,86 +1,162 @@
-//! Transparent decompression of bzip2 and xz archives, which users have but registries do not serve. They are treated
-//! as uncompressed input, because layers are stored as received and other tools would reject these formats.
-//! [`skep_image`] handles gzip and zstd.
+//! Transparent decompression of the archives that users supply: gzip, bzip2 and xz.
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, Write};
+use std::path::Path;
 
-use bzip2::bufread::MultiBzDecoder;
-use flate2::bufread::MultiGzDecoder;
+use bzip2::bufread::BzDecoder;
+use flate2::bufread::GzDecoder;
 use xz4rust::{XzDecoder, XzError};
 
 /// The memory needed to decompress `xz -9` output.
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// Decompresses a bzip2 or xz archive; passes any other through.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Compression {
+    Gzip,
+    Bzip2,
+    Xz,
+}
+
+/// Recognizes an archive's compression by its first bytes, and returns the whole archive with it.
+fn detect_compression<R: Read>(mut archive: R) -> io::Result<(Option<Compression>, impl BufRead + use<R>)> {
+    let mut magic = Vec::with_capacity(6);
+    archive.by_ref().take(6).read_to_end(&mut magic)?;
+    let compression = match magic.as_slice() {
+        [0x1f, 0x8b, ..] => Some(Compression::Gzip),
+        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
+        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
+            Some(Compression::Bzip2)
+        }
+        [0xfd, b'7', b'z', b'X', b'Z', 0] => Some(Compression::Xz),
+        _ => None,
+    };
+    Ok((compression, BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(archive))))
+}
+
+fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> Box<dyn Read + 'a> {
+    match compression {
+        Some(Compression::Gzip) => Box::new(Concatenated::new(archive, GzDecoder::new, GzDecoder::into_inner)),
+        Some(Compression::Bzip2) => Box::new(Concatenated::new(archive, BzDecoder::new, BzDecoder::into_inner)),
+        Some(Compression::Xz) => Box::new(Concatenated::new(archive, XzReader::new, |reader| reader.source)),
+        None => Box::new(archive),
+    }
+}
+
+/// Decompresses a bzip2 or xz archive, and passes any other through. [`skep_image`] stores gzip and zstd layers as received, but other
+/// tools would reject a layer in these two formats.
 ///
 /// # Errors
 /// The archive cannot be read.
 pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut archive = BufReader::with_capacity(BUFFER_BYTES, archive);
-    let mut magic = Vec::with_capacity(6);
-    archive.by_ref().take(6).read_to_end(&mut magic)?;
-    let archive = Cursor::new(magic.clone()).chain(archive);
-    Ok(match magic.as_slice() {
-        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
-        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
-            Box::new(MultiBzDecoder::new(archive))
-        }
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => {
-            let decoder = XzDecoder::in_heap_with_alloc_dict_size(0, DICTIONARY_BYTES_MAX);
-            Box::new(XzReader { source: archive, decoder, is_between: false })
-        }
-        _ => Box::new(archive),
-    })
+    let (compression, archive) = detect_compression(archive)?;
+    Ok(decoder(compression.filter(|compression| *compression != Compression::Gzip), archive))
 }
 
-/// Decompresses a bzip2, xz or gzip archive.
+/// Decompresses a bzip2, xz or gzip archive. Its checksum is verified only when the result is read to its end.
 ///
 /// # Errors
 /// The archive cannot be read.
 pub fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut archive = BufReader::with_capacity(BUFFER_BYTES, decompress_bzip2_or_xz(archive)?);
-    let is_gzip = archive.fill_buf()?.starts_with(&[0x1f, 0x8b]);
-    Ok(if is_gzip { Box::new(MultiGzDecoder::new(archive)) } else { Box::new(archive) })
+    let (compression, archive) = detect_compression(archive)?;
+    Ok(decoder(compression, archive))
 }
 
-/// Decompresses one or more concatenated xz streams.
+/// Like [`decompress_archive`], but verifies a compressed archive before it returns any of its data, so that damaged files replace
+/// nothing. The compressed archive is kept in an unnamed file in `spool_dir` meanwhile.
+///
+/// # Errors
+/// The archive cannot be read, is damaged, or does not fit in `spool_dir`.
+pub fn decompress_verified_archive<'a>(archive: impl Read + 'a, spool_dir: &Path) -> io::Result<Box<dyn Read + 'a>> {
+    let (compression, mut archive) = detect_compression(archive)?;
+    if compression.is_none() {
+        return Ok(Box::new(archive));
+    }
+    let spool_error = |error: io::Error| {
+        let directory = spool_dir.display();
+        io::Error::other(format!(
+            "cannot store the compressed archive in {directory} to verify it: {error}: make room there, or decompress it first"
+        ))
+    };
+    let mut spool = tempfile::tempfile_in(spool_dir).map_err(spool_error)?;
+    while let chunk @ [_, ..] = archive.fill_buf()? {
+        spool.write_all(chunk).map_err(spool_error)?;
+        let length = chunk.len();
+        archive.consume(length);
+    }
+    spool.rewind()?;
+    io::copy(&mut decompress_archive(&spool)?, &mut io::sink()).map_err(|error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("decompressing it failed, so nothing was copied: {error}"))
+    })?;
+    spool.rewind()?;
+    decompress_archive(spool)
+}
+
+/// Decompresses one stream after another. Zeros may follow each stream: xz allows them, and bsdtar pads its output with them.
+struct Concatenated<R, D> {
+    /// The decoder of the current stream; `None` at the end of the input.
+    decoder: Option<D>,
+    new_decoder: fn(R) -> D,
+    into_source: fn(D) -> R,
+}
+
+impl<R, D> Concatenated<R, D> {
+    fn new(source: R, new_decoder: fn(R) -> D, into_source: fn(D) -> R) -> Self {
+        Self { decoder: Some(new_decoder(source)), new_decoder, into_source }
+    }
+}
+
+impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(decoder) = &mut self.decoder {
+            let length = decoder.read(buffer)?;
+            if length > 0 || buffer.is_empty() {
+                return Ok(length);
+            }
+            if let Some(mut source) = self.decoder.take().map(self.into_source)
+                && skip_zeros(&mut source)?
+            {
+                self.decoder = Some((self.new_decoder)(source));
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// Skips zero bytes, and returns whether more input follows.
+fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let chunk = source.fill_buf()?;
+        match chunk.iter().take_while(|byte| **byte == 0).count() {
+            0 => return Ok(!chunk.is_empty()),
+            zeros => source.consume(zeros),
+        }
+    }
+}
+
+/// Decompresses one xz stream.
 struct XzReader<R> {
     source: R,
     decoder: Box<XzDecoder<'static>>,
-    /// One xz stream has ended, and the next has not started.
-    is_between: bool,
+    has_ended: bool,
 }
 
-impl<R: BufRead> XzReader<R> {
-    /// Whether no further stream follows; streams may be separated by zero padding.
-    fn is_at_eof(&mut self) -> io::Result<bool> {
-        while self.is_between {
-            let buffer = self.source.fill_buf()?;
-            if buffer.is_empty() {
-                return Ok(true);
-            }
-            let padding_len = buffer.iter().take_while(|byte| **byte == 0).count();
-            self.is_between = padding_len == buffer.len();
-            self.source.consume(padding_len);
-        }
-        Ok(false)
+impl<R> XzReader<R> {
+    fn new(source: R) -> Self {
+        Self { source, decoder: XzDecoder::in_heap_with_alloc_dict_size(0, DICTIONARY_BYTES_MAX), has_ended: false }
     }
 }
 
 impl<R: BufRead> Read for XzReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() && !self.is_at_eof()? {
+        while !buffer.is_empty() && !self.has_ended {
             let input = self.source.fill_buf()?;
             if input.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let decode_result = self.decoder.decode(input, buffer).map_err(xz_to_io_error)?;
             self.source.consume(decode_result.input_consumed());
-            if decode_result.is_end_of_stream() {
-                self.decoder.reset();
-                self.is_between = true;
-            }
+            self.has_ended = decode_result.is_end_of_stream();
             if decode_result.output_produced() > 0 {
                 return Ok(decode_result.output_produced());
             }
@@ -133,14 +209,44 @@ mod tests {
 
     #[test]
     fn decompress_archive_reads_gzip_xz_bzip2_and_plain_input() {
-        let mut packed = flate2::read::GzEncoder::new(&b"skep\n"[..], flate2::Compression::fast());
-        let mut gzip = Vec::new();
-        packed.read_to_end(&mut gzip).unwrap();
-        for stream in [gzip.as_slice(), XZ, BZIP2, b"skep\n"] {
+        for stream in [gzip().as_slice(), XZ, BZIP2, b"skep\n"] {
             let mut bytes = Vec::new();
             decompress_archive(stream).unwrap().read_to_end(&mut bytes).unwrap();
             assert_eq!(bytes, b"skep\n");
         }
+    }
+
+    fn gzip() -> Vec<u8> {
+        let mut gzip = Vec::new();
+        flate2::read::GzEncoder::new(&b"skep\n"[..], flate2::Compression::fast()).read_to_end(&mut gzip).unwrap();
+        gzip
+    }
+
+    #[test]
+    fn compressed_archive_may_have_several_streams_and_zero_padding() {
+        for stream in [gzip().as_slice(), XZ, BZIP2] {
+            let archive = [stream, stream, &[0; 10_240]].concat();
+            let reader = decompress_verified_archive(archive.as_slice(), &std::env::temp_dir()).unwrap();
+            assert_eq!(io::read_to_string(reader).unwrap(), "skep\nskep\n");
+        }
+    }
+
+    #[test]
+    fn archive_with_wrong_checksum_is_rejected_before_any_data_is_returned() {
+        for (stream, checksum_offset) in [(gzip().as_slice(), gzip().len() - 8), (XZ, 36), (BZIP2, 10)] {
+            let mut archive = stream.to_vec();
+            archive[checksum_offset] ^= 1;
+            let error = decompress_verified_archive(archive.as_slice(), &std::env::temp_dir()).err().unwrap();
+            assert!(error.to_string().contains("nothing was copied"), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_a_compressed_archive_needs_the_spool_directory() {
+        let missing = Path::new("/proc/missing");
+        let error = decompress_verified_archive(XZ, missing).err().unwrap();
+        assert!(error.to_string().starts_with("cannot store the compressed archive in /proc/missing"), "{error}");
+        assert_eq!(io::read_to_string(decompress_verified_archive(&b"tar"[..], missing).unwrap()).unwrap(), "tar");
     }
 
     #[test]

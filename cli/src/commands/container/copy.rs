@@ -1,11 +1,12 @@
 //! `cp`: copies files between a container and the host, as a tar stream.
 
 use std::io::{self, Read, Write};
+use std::path::PathBuf;
 use std::thread;
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::human;
-use skep_engine::images::decompress_archive;
+use skep_engine::images::decompress_verified_archive;
 use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 
 use crate::args::container::{Copy, CopyFlags};
@@ -132,7 +133,11 @@ pub(crate) fn extract_archive_on_host(destination: &str, flags: &CopyFlags, arch
 pub(crate) fn archive_host_path(source_path: &str, flags: &CopyFlags, archive: impl Write) -> io::Result<u64> {
     let mut archive = ByteCounter { inner: archive, bytes: 0 };
     match source_path {
-        "-" => _ = io::copy(&mut decompress_archive(io::stdin().lock())?, &mut archive)?,
+        "-" => {
+            // Default to `/var/tmp`, because `/tmp` is often held in memory.
+            let spool_dir = std::env::var_os("TMPDIR").map_or_else(|| "/var/tmp".into(), PathBuf::from);
+            io::copy(&mut decompress_verified_archive(io::stdin().lock(), &spool_dir)?, &mut archive)?;
+        }
         path => pack_host_path(path, flags.follow_link, &mut archive)?,
     }
     archive.flush()?;
