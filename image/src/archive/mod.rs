@@ -10,11 +10,13 @@ mod entry;
 mod error;
 mod pax;
 mod reader;
+mod record;
 mod sparse;
 
 pub use entry::{Entry, Kind};
 pub use error::ArchiveError;
 pub use reader::Archive;
+pub use record::RecordWriter;
 
 pub(crate) use error::display_name;
 

@@ -14,6 +14,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, major, minor};
 use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, PROC_SUPER_MAGIC, SYSFS_MAGIC, fstatfs};
+use skep_image::archive::RecordWriter;
 use tar::{Builder, EntryType, Header};
 use xattr::FileExt;
 
@@ -69,10 +70,12 @@ fn check_copyable(source: &OwnedFd) -> io::Result<()> {
 
 /// Packs the contents of `directory`, without an entry for the directory itself.
 pub(super) fn pack_directory_contents(directory: &Root, archive: &mut dyn Write) -> io::Result<()> {
-    let mut packer = Packer::new(archive, directory.ids);
+    let mut archive = RecordWriter::new(archive);
+    let mut packer = Packer::new(&mut archive, directory.ids);
     let root_fd = directory.resolve_path("/", Links::Refuse, Missing::Fail)?;
     packer.append_children(&open_directory(root_fd.as_fd(), c".")?, Path::new(""))?;
-    packer.finish()
+    packer.finish()?;
+    archive.finish()
 }
 
 /// Packs a container's changes as a layer on top of its image.

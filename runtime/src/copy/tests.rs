@@ -594,3 +594,10 @@ fn cp_keeps_hard_links_between_symlinks_and_between_named_pipes() {
         assert_eq!(inode(first), inode(second), "{first}");
     }
 }
+
+#[test]
+fn container_export_is_padded_to_whole_tar_records() {
+    let mut archive = Vec::new();
+    pack::pack_directory_contents(&source().root(), &mut archive).unwrap();
+    assert_eq!(archive.len() % 10_240, 0);
+}

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
+use skep_image::archive::RecordWriter;
 use tar::{EntryType, Header};
 
 use super::pax::{Records, format_time, xattr_key};
@@ -24,8 +25,10 @@ const BUFFER_BYTES: usize = 256 << 10;
 ///
 /// # Errors
 /// Fails if a file cannot be read or shrinks while it is read, or if the output cannot be written. The archive then has no end marker.
-pub fn export_tree(source: &Path, mut output: impl Write) -> Result<()> {
-    Exporter { output: BufWriter::with_capacity(BUFFER_BYTES, &mut output), buffer: vec![0; BUFFER_BYTES] }.run(source)
+pub fn export_tree(source: &Path, output: impl Write) -> Result<()> {
+    let mut output = RecordWriter::new(output);
+    Exporter { output: BufWriter::with_capacity(BUFFER_BYTES, &mut output), buffer: vec![0; BUFFER_BYTES] }.run(source)?;
+    output.finish().map_err(write_error)
 }
 
 struct Exporter<'a> {

@@ -60,7 +60,11 @@ fn volume_import_reads_gnu_tar_formats() {
 fn volume_import_rejects_truncated_archives() {
     let fixture = Fixture::new();
     fixture.write("file", 8192, &noise(1, 1000));
-    let plain = export(&fixture);
+    let mut plain = export(&fixture);
+    assert_eq!(plain.len() % 10_240, 0, "the last record is padded");
+    // The padding after the end marker, which is two blocks of zeros, is optional.
+    let data_length = plain.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+    plain.truncate(data_length.next_multiple_of(512) + 1024);
     for archive in [zstd::encode_all(&plain[..], 1).unwrap(), gnu_tar(&fixture.source, "-czf - ."), plain] {
         for length in (0..archive.len()).step_by(128).chain([archive.len() - 1]) {
             assert_fails(import_tree(&archive[..length], &fixture.target), "truncated");
