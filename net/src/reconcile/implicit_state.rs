@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use crate::error::{Error, Result};
-use crate::kernel::netlink::route;
+use crate::kernel::netlink::{neighbour, route};
 use crate::model::ids::MacAddress;
 use crate::model::op::Op;
 use crate::model::{LinkKind, NetnsId, NetnsState, Plan};
@@ -64,7 +64,7 @@ fn remove_static_fdb_entries(
     }
     let to_observe_error = |source| Error::Observe { what: "bridge FDB entries", place: netns.to_string(), source };
     let (socket, mut ops) = (linux.route_socket(netns)?, Vec::new());
-    for entry in route::static_fdb_entries(socket).map_err(to_observe_error)? {
+    for entry in neighbour::static_fdb_entries(socket).map_err(to_observe_error)? {
         let mac = MacAddress(entry.mac);
         if managed_macs.contains(&mac)
             && let Some(bridge) = route::link_by_index(socket, entry.bridge).map_err(to_observe_error)?

@@ -17,10 +17,10 @@ use crate::files::NetPaths;
 use crate::host::ip_forward;
 use crate::kernel::ipvs;
 use crate::kernel::netlink::policy_routing;
-use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::{KernelLink, LinkChange, NewLink, RouteSocket};
 use crate::kernel::netlink::socket::errno;
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
+use crate::kernel::netlink::{neighbour, route};
 use crate::kernel::netns;
 use crate::kernel::nft::conntrack;
 use crate::kernel::nft::conntrack::Connection;
@@ -500,7 +500,7 @@ impl Linux {
             ),
             Op::Unpin { netns, link, is_bridge, mac } => {
                 let delete_entry =
-                    if *is_bridge { route::delete_bridge_fdb_entry } else { route::delete_port_fdb_entry };
+                    if *is_bridge { neighbour::delete_bridge_fdb_entry } else { neighbour::delete_port_fdb_entry };
                 let describe_operation = || format!("remove the forwarding entry for {mac}");
                 ignore_missing(self.run_link_operation(netns, link, describe_operation, |socket, index| {
                     delete_entry(socket, index, mac.0)
@@ -608,7 +608,7 @@ impl Linux {
         is_add: bool,
     ) -> Result<()> {
         let send_request =
-            |socket: &RouteSocket, index| route::set_or_remove_neighbour(socket, is_add, index, address, mac.0);
+            |socket: &RouteSocket, index| neighbour::set_or_remove_neighbour(socket, is_add, index, address, mac.0);
         if is_add {
             self.run_link_operation(netns, link, || format!("set neighbour {address}"), send_request)
         } else {
@@ -625,7 +625,7 @@ impl Linux {
         is_add: bool,
     ) -> Result<()> {
         let send_request =
-            |socket: &RouteSocket, index| route::set_or_remove_fdb_entry(socket, is_add, index, mac.0, node);
+            |socket: &RouteSocket, index| neighbour::set_or_remove_fdb_entry(socket, is_add, index, mac.0, node);
         if is_add {
             self.run_link_operation(netns, link, || format!("forward {mac} to {node}"), send_request)
         } else {
@@ -640,7 +640,7 @@ impl Linux {
                 netns,
                 link,
                 || format!("unlearn {mac}"),
-                |socket, index| route::delete_port_fdb_entry(socket, index, mac.0),
+                |socket, index| neighbour::delete_port_fdb_entry(socket, index, mac.0),
             ))
         }
     }

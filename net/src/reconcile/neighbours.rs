@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::error::Result;
 use crate::files::NetPaths;
-use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::LinkChange;
+use crate::kernel::netlink::{neighbour, route};
 use crate::kernel::sysctl;
 use crate::model::NetnsId;
 use crate::model::op::Op;
@@ -69,7 +69,7 @@ pub(crate) fn announce_new_addresses(
 fn delete_learned_fdb_entry(state: &State, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (netns, operation) = (state.overlay_namespace(&endpoint.network), || format!("unlearn {}", endpoint.mac));
     linux.run_link_operation(&netns, names::OVERLAY_VXLAN, operation, |socket, tunnel_index| {
-        route::delete_port_fdb_entry(socket, tunnel_index, endpoint.mac.0)
+        neighbour::delete_port_fdb_entry(socket, tunnel_index, endpoint.mac.0)
     })
 }
 

@@ -14,8 +14,8 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::error::{Error, Result};
 use crate::kernel::netlink::Protocol;
-use crate::kernel::netlink::route;
 use crate::kernel::netlink::route::KernelLink;
+use crate::kernel::netlink::{neighbour, route};
 use crate::kernel::nft::table;
 use crate::kernel::sysctl::Settings;
 use crate::kernel::{ipvs, netlink, sys, xfrm};
@@ -397,14 +397,14 @@ fn observe_vxlan_entries(
     for family in address_families_to_observe(
         desired.into_iter().flat_map(|desired| desired.neighbours.keys()).map(|(_, address)| *address),
     ) {
-        for (address, mac) in
-            route::list_permanent_neighbours(socket, family, link.index).map_err(observe_error("neighbours", netns))?
+        for (address, mac) in neighbour::list_permanent_neighbours(socket, family, link.index)
+            .map_err(observe_error("neighbours", netns))?
         {
             netns_state.neighbours.insert((name.to_owned(), address), MacAddress(mac));
         }
     }
     for (mac, node) in
-        route::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", netns))?
+        neighbour::vxlan_fdb_entries(socket, link.index).map_err(observe_error("forwarding entries", netns))?
     {
         netns_state.forwarding.insert((name.to_owned(), MacAddress(mac)), node);
     }

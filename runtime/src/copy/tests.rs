@@ -141,7 +141,15 @@ fn cp_assigns_requested_owner_and_keeps_mode() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let to = TestDirectory::new();
     let archive = packed(&source(), "/a", false);
-    unpack::unpack_to_container(&to.root(), "/", Placement::Within, Some((7, 8)), &TmpfsGuard::default(), &mut archive.as_slice()).unwrap();
+    unpack::unpack_to_container(
+        &to.root(),
+        "/",
+        Placement::Within,
+        Some((7, 8)),
+        &TmpfsGuard::default(),
+        &mut archive.as_slice(),
+    )
+    .unwrap();
     let status = fs::metadata(to.path("a/run")).unwrap();
     assert_eq!((status.uid(), status.gid(), status.mode() & 0o7777), (7, 8, 0o4755));
 }
@@ -178,7 +186,15 @@ fn cp_overwrites_directory_with_file_and_vice_versa_when_allowed() {
     fs::write(to.path("a"), "").unwrap();
     for path in ["/a/run", "/a"] {
         let archive = packed(&from, path, false);
-        unpack::unpack_to_container(&to.root(), "/", Placement::InPlaceOf, None, &TmpfsGuard::default(), &mut &*archive).unwrap();
+        unpack::unpack_to_container(
+            &to.root(),
+            "/",
+            Placement::InPlaceOf,
+            None,
+            &TmpfsGuard::default(),
+            &mut &*archive,
+        )
+        .unwrap();
     }
     assert_eq!(fs::read(to.path("run")).unwrap(), b"#!");
     assert_eq!(to.names("a"), ["deep", "link", "run", "second"]);
@@ -279,7 +295,9 @@ fn cp_does_not_replace_a_container_mount_point() {
     let container_root = format!("/proc/self/task/{}/root{}", start.recv().unwrap(), to.path("").display());
     let archive = packed(&from, "/a/run", false);
     let root = Root::open(Path::new(&container_root)).unwrap();
-    let refused = unpack::unpack_to_container(&root, "/", Placement::Onto, None, &TmpfsGuard::default(), &mut &*archive).unwrap_err();
+    let refused =
+        unpack::unpack_to_container(&root, "/", Placement::Onto, None, &TmpfsGuard::default(), &mut &*archive)
+            .unwrap_err();
     assert!(refused.to_string().contains("device or resource busy"), "{refused}");
     assert_eq!(fs::read_to_string(format!("{container_root}run")).unwrap(), "mounted");
     drop(done);
@@ -294,7 +312,9 @@ fn cp_rejects_trees_deeper_than_256_levels() {
     put(&TestDirectory::new(), "/", &archive).unwrap();
     let refused = pack::pack_path(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
-    let refused = unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &TmpfsGuard::default(), &mut &*deep()).unwrap_err();
+    let refused =
+        unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &TmpfsGuard::default(), &mut &*deep())
+            .unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
 }
 

@@ -61,8 +61,10 @@ pub(super) fn unpack_to_container(
     archive: &mut dyn Read,
 ) -> io::Result<()> {
     let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Fixed(user, group));
-    unpack_archive(root, path, placement, archive, owners, tmpfs_guard, |target| Ok((root.try_clone()?, target.directory.clone())))
-        .map(drop)
+    unpack_archive(root, path, placement, archive, owners, tmpfs_guard, |target| {
+        Ok((root.try_clone()?, target.directory.clone()))
+    })
+    .map(drop)
 }
 
 /// Unpacks an untrusted archive on the host, confined to the destination directory, which no link can escape. Returns
@@ -308,10 +310,16 @@ impl Unpacker<'_> {
             Kind::Directory if merges_directory => {}
             Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
             Kind::File => {
-                return create_regular_file(parent, &entry_name, existing_stat.as_ref(), self.may_replace_kind, |file| {
-                    write_content(archive, entry, file)?;
-                    Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
-                });
+                return create_regular_file(
+                    parent,
+                    &entry_name,
+                    existing_stat.as_ref(),
+                    self.may_replace_kind,
+                    |file| {
+                        write_content(archive, entry, file)?;
+                        Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
+                    },
+                );
             }
             Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
             Kind::HardLink => {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::id_map::in_user_namespace;
 use skep_common::overlay;
 
-use super::mounts::overlay_error;
+use super::overlay_mount::overlay_error;
 
 /// The layers of an image, as overlayfs takes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -34,6 +34,7 @@ pub(crate) mod init;
 pub(crate) mod layers;
 pub(crate) mod lsm;
 mod mounts;
+mod overlay_mount;
 mod post_pivot;
 pub(crate) mod pre_exec;
 pub(crate) mod process;

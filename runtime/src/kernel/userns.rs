@@ -30,6 +30,7 @@ use super::container::{Stdio, stdio_descriptor};
 use super::error::{KernelError, Result};
 use super::layers::Layers;
 use super::mounts::{self, file_error, open_bind_source};
+use super::overlay_mount;
 use super::pre_exec::Plan;
 use super::secret_files::MemoryFiles;
 use super::subids::OwnIds;
@@ -188,11 +189,11 @@ impl MountBuilder<'_> {
 
     fn mount_root(&self) -> Result<()> {
         let rootfs = &self.config.rootfs;
-        mounts::create_overlay_directories(rootfs)?;
+        overlay_mount::create_overlay_directories(rootfs)?;
         let mut directories = resolve_layer_paths(&rootfs.lower_base, &rootfs.lower)?;
         directories.extend(rootfs.upper.parent().map(Path::to_owned));
         let _idmapped_mounts_guard = self.idmap_directories(directories)?;
-        let mount_result = self.ids.run_as_container_root(|| mounts::mount_overlay(rootfs));
+        let mount_result = self.ids.run_as_container_root(|| overlay_mount::mount_overlay(rootfs));
         mount_result.map_err(|source| KernelError::System { call: "capset", source })?.map_err(|error| match error {
             // Before Linux 5.19, overlayfs does not accept idmapped layers.
             KernelError::Overlay { path, source } => KernelError::NoOwnIds { path, source },

@@ -7,7 +7,7 @@ use skep_image::Reference;
 
 use super::desired::DesiredStack;
 use super::state::State;
-use super::{BuiltImage, spec};
+use super::{BuiltImage, spec, unsupported_keys};
 use crate::docker::service::ServiceSpec;
 use crate::services::compare::PinnedImage;
 
@@ -50,7 +50,7 @@ pub(super) fn assign(
         let name = spec::image_name(project, key, service);
         images_by_reference.extend(name.parse::<Reference>().ok().map(|reference| (reference, image)));
         pinned_images.insert(name, image.clone());
-        let unbuilt_warning = spec::unbuilt_image_warning(project, key).to_string();
+        let unbuilt_warning = unsupported_keys::unbuilt_image_warning(project, key).to_string();
         desired.warnings.retain(|warning| *warning != unbuilt_warning);
         let service_name = Some(format!("{}_{key}", project.name));
         if service.image.is_none()

@@ -45,6 +45,7 @@ mod single_service;
 mod spec;
 mod state;
 mod stepwise;
+mod unsupported_keys;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};

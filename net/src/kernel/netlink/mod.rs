@@ -5,6 +5,7 @@
 //! differ between kernels from 4.18 on.
 
 pub(crate) mod monitor;
+pub(crate) mod neighbour;
 pub(crate) mod policy_routing;
 pub(crate) mod route;
 pub(crate) mod route_lookup;

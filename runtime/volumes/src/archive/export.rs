@@ -27,7 +27,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Fails if a file cannot be read or shrinks while it is read, or if the output cannot be written. The archive then has no end marker.
 pub fn export_tree(source: &Path, output: impl Write) -> Result<()> {
     let mut output = RecordWriter::new(output);
-    Exporter { output: BufWriter::with_capacity(BUFFER_BYTES, &mut output), buffer: vec![0; BUFFER_BYTES] }.run(source)?;
+    Exporter { output: BufWriter::with_capacity(BUFFER_BYTES, &mut output), buffer: vec![0; BUFFER_BYTES] }
+        .run(source)?;
     output.finish().map_err(write_error)
 }
 
