@@ -209,7 +209,7 @@ pub(crate) fn setup_error(context: &str, error: impl std::fmt::Display) -> Proce
     ProcessError { kind: ProcessErrorKind::Setup, message: format!("{context}: {error}") }
 }
 
-/// Raises the hard limits that need it; that is no longer allowed inside a new user namespace.
+/// Raises each hard rlimit that is below the requested value. A process cannot do this once it is inside a new user namespace.
 pub(crate) fn raise_hard_rlimits(pre_exec_plan: &Plan) -> Result<(), ProcessError> {
     for Limit { name, resource, hard: hard_limit, .. } in &pre_exec_plan.limits {
         let raise_limit = || -> nix::Result<()> {
@@ -243,26 +243,26 @@ pub(crate) fn drop_host_privileges(plan: &Plan) -> Result<(), ProcessError> {
 /// have all privileges. Returns only on failure, with every descriptor closed but `channel` and the standard streams:
 /// the caller reports the error on `channel` and exits, without dropping the owners of the closed descriptors.
 pub(crate) fn set_up_and_exec(
-    process_config: &Plan,
+    plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match set_up_process(process_config, identity, terminal, channel, &[]) {
-        Ok(environment) => exec_from_path(&process_config.arguments, &environment),
+    match set_up_process(plan, identity, terminal, channel, &[]) {
+        Ok(environment) => exec_from_path(&plan.arguments, &environment),
         Err(error) => error,
     }
 }
 
 /// Like [`set_up_and_exec`], but makes this process an init, which starts the program.
 pub(crate) fn set_up_and_exec_init(
-    process_config: &Plan,
+    plan: &Plan,
     identity: &Identity,
     terminal: Option<OwnedFd>,
     channel: BorrowedFd<'_>,
 ) -> ProcessError {
-    match set_up_process(process_config, identity, terminal, channel, &[]) {
-        Ok(environment) => init::exec_as_init(&process_config.arguments, &environment, channel),
+    match set_up_process(plan, identity, terminal, channel, &[]) {
+        Ok(environment) => init::exec_as_init(&plan.arguments, &environment, channel),
         Err(error) => error,
     }
 }

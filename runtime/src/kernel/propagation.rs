@@ -67,8 +67,8 @@ pub(crate) fn find_host_peers(mounts: &[Mount], warnings: &mut Vec<String>) -> R
         }
         match HostMounts::for_source(source).map_err(|error| mount_source_error(source, error))? {
             Some(host) => {
-                let with_below = *recursive && *propagation == Propagation::Rshared;
-                host.collect_peers(source, &mount_spec.target, with_below, &mut peers)?;
+                let include_submounts = *recursive && *propagation == Propagation::Rshared;
+                host.collect_peers(source, &mount_spec.target, include_submounts, &mut peers)?;
             }
             None => warnings.push(propagation_warning(
                 &mount_spec.target,
@@ -116,8 +116,8 @@ impl HostMounts {
     fn collect_peers(&self, source: &Path, target: &str, include_submounts: bool, peers: &mut Vec<Peer>) -> Result<()> {
         let to_error = |error| mount_source_error(source, error);
         let real_path = fs::canonicalize(source).map_err(to_error)?;
-        let host_fd = self.open_host_path(&real_path).map_err(to_error)?;
-        let id = mount_id(&host_fd).map_err(to_error)?;
+        let host_source_fd = self.open_host_path(&real_path).map_err(to_error)?;
+        let id = mount_id(&host_source_fd).map_err(to_error)?;
         let source_mount = self.table.iter().find(|entry| entry.id == id);
         let source_mount =
             source_mount.ok_or_else(|| to_error(io::Error::other("the mount no longer exists on the host")))?;
@@ -136,7 +136,7 @@ impl HostMounts {
             }
             Ok(())
         };
-        add_peer(source_mount, target.to_owned(), &host_fd).map_err(to_error)?;
+        add_peer(source_mount, target.to_owned(), &host_source_fd).map_err(to_error)?;
         for entry in self.table.iter().filter(|entry| include_submounts && entry.is_shared && entry.id != id) {
             let Ok(relative_path) = Path::new(&entry.point).strip_prefix(&real_path) else { continue };
             let target = Path::new(target).join(relative_path).display().to_string();

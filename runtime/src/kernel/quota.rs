@@ -49,7 +49,7 @@ impl Drop for Device {
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system does not enforce quotas.
 pub(crate) fn set_size_quota(
-    container_or_volume: &str,
+    owner_id: &str,
     base_dir: &Path,
     directories: &[PathBuf],
     limit_bytes: u64,
@@ -61,7 +61,7 @@ pub(crate) fn set_size_quota(
     let to_error =
         |source: io::Error| KernelError::File { action: "limit the size of", path: base_dir.to_owned(), source };
     // `u32::MAX` is skipped, because that quota project ID means "no project".
-    let mut candidate_ids = (preferred_project_id(container_or_volume)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
+    let mut candidate_ids = (preferred_project_id(owner_id)..u32::MAX).chain(FIRST_PROJECT_ID..u32::MAX);
     let project =
         candidate_ids.find(|project| !quota::is_project_in_use(&device.path, *project)).ok_or(KernelError::NoQuotas)?;
     quota::set_project_limit(&device.path, project, limit_bytes).map_err(to_error)?;

@@ -139,7 +139,7 @@ impl MemoryFiles {
         Ok(())
     }
 
-    /// Rewrites in place the files whose content differs, and calls `on_change` for each. A process that has one open
+    /// Rewrites in place the files whose content differs, and calls `on_change` with the index of each. A process that has such a file open
     /// sees the change.
     ///
     /// # Errors

@@ -96,13 +96,13 @@ pub(super) fn write_config_json(config: &KernelConfig, bundle_dir: &Path, cgroup
 }
 
 pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
-    let names = &config.namespaces;
+    let namespace_config = &config.namespaces;
     // skep enters the cgroup namespace itself, once the process is in its cgroups.
     let namespaces: Vec<Value> = [
-        namespace_entry("network", &names.network),
-        namespace_entry("pid", &names.pid),
-        namespace_entry("ipc", &names.ipc),
-        namespace_entry("uts", &names.uts),
+        namespace_entry("network", &namespace_config.network),
+        namespace_entry("pid", &namespace_config.pid),
+        namespace_entry("ipc", &namespace_config.ipc),
+        namespace_entry("uts", &namespace_config.uts),
         namespace_entry("mount", &Namespace::Private),
     ]
     .into_iter()
@@ -152,7 +152,7 @@ pub(super) fn build_oci_spec(config: &KernelConfig) -> Result<Value> {
             missing_list => *missing_list = json!([entry]),
         }
     }
-    if names.uts == Namespace::Private {
+    if namespace_config.uts == Namespace::Private {
         for (key, value) in [("hostname", &config.hostname), ("domainname", &config.domainname)] {
             if let Some(value) = value {
                 oci_spec[key] = json!(value);

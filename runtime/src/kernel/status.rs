@@ -90,7 +90,7 @@ pub(crate) fn send_with_fd(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<Borr
 /// Reports the step reached and waits for permission to continue. An error means that the parent is gone and the
 /// process must not continue.
 ///
-/// Reports a setup step to the parent and waits to be resumed. Uses only read(2) and write(2), which no seccomp filter forbids.
+/// Uses only read(2) and write(2), which no seccomp filter forbids.
 pub(crate) fn report_step_and_wait(channel: BorrowedFd<'_>, step: Step) -> io::Result<()> {
     nix::unistd::write(channel, &serde_json::to_vec(&Message::Reached(step))?)?;
     wait_for_byte(channel)

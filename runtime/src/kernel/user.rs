@@ -139,7 +139,7 @@ impl<'a> IdOrName<'a> {
     }
 }
 
-fn resolve_from_files(user: &User, passwd_text: &str, group: &str) -> Result<Identity, ProcessError> {
+fn resolve_from_files(user: &User, passwd_text: &str, group_text: &str) -> Result<Identity, ProcessError> {
     let (name, group_name) = match user.spec.split_once(':') {
         Some((name, group_name)) => (name, group_name),
         None => (user.spec.as_str(), ""),
@@ -157,14 +157,14 @@ fn resolve_from_files(user: &User, passwd_text: &str, group: &str) -> Result<Ide
     if group_name.is_empty() {
         if let Some(entry) = &entry {
             let has_member = |group: &GroupEntry<'_>| group.members.split(',').any(|m| m == entry.name);
-            supplementary_gids.extend(group_entries(group).filter(has_member).map(|group| group.gid));
+            supplementary_gids.extend(group_entries(group_text).filter(has_member).map(|group| group.gid));
         }
     } else {
-        gid = resolve_group_id(group_name, group)?;
+        gid = resolve_group_id(group_name, group_text)?;
     }
     supplementary_gids.push(gid);
     for name in &user.additional_groups {
-        supplementary_gids.push(resolve_group_id(name, group)?);
+        supplementary_gids.push(resolve_group_id(name, group_text)?);
     }
     supplementary_gids.sort_unstable();
     supplementary_gids.dedup();

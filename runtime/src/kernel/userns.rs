@@ -221,10 +221,10 @@ impl MountBuilder<'_> {
             ("mqueue", "/dev/mqueue", mqueue_options),
             ("sysfs", "/sys", Some(sysfs_options.as_str())),
         ];
-        for (source_kind, target, options) in default_mounts {
+        for (fs_type, target, options) in default_mounts {
             if let Some(options) = options.filter(|_| has_no_user_mount(target)) {
                 self.add_new_file_system(
-                    MountSourceKind::FileSystem { kind: source_kind.to_owned(), source: source_kind.to_owned() },
+                    MountSourceKind::FileSystem { kind: fs_type.to_owned(), source: fs_type.to_owned() },
                     target,
                     options,
                 );

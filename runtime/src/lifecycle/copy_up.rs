@@ -23,10 +23,10 @@ use crate::kernel::selinux;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 use crate::records::volume_options::VolumeMountSource;
 
-/// Fills the empty directory `data_dir` of a volume with the image's contents at `target`, including ownership and modes.
-/// This is atomic: a kill leaves it empty. An image without such a directory leaves the volume empty. If the volume is
-/// `is_mounted` somewhere, the directory cannot be replaced, so files are copied one by one, alongside whatever its users
-/// write meanwhile.
+/// Fills the empty directory `data_dir` of a volume with the image's contents at `target`, including ownership and modes. An image without
+/// such a directory leaves the volume empty. The copy is normally atomic: a kill leaves `data_dir` empty. If the volume is mounted
+/// somewhere (`is_mounted`), the directory cannot be replaced, so files are copied one by one, alongside whatever the volume's users write
+/// meanwhile.
 ///
 /// # Errors
 /// The layers cannot be mounted, or a file cannot be copied.

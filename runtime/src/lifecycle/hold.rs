@@ -79,7 +79,7 @@ fn spawn_keepalives(stream: &UnixStream, max_duration: Duration) -> std::io::Res
     Ok(sender)
 }
 
-/// Returns whether the shim is still connected.
+/// Sends a keepalive frame without blocking, and returns whether the shim is still connected.
 fn send_keepalive(stream: &UnixStream) -> bool {
     let frame = control::encode_frame(kind::KEEPALIVE, b"");
     matches!(

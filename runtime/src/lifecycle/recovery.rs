@@ -202,7 +202,8 @@ impl Runtime {
         Ok(failed_containers.into_iter().map(|(record, error)| (record.name, error)).collect())
     }
 
-    /// Starts one container after a reboot, if it is `to_restart`. It stays in `waiting_ids` while its network is unavailable.
+    /// Starts one container after a reboot if `to_restart` lists it, or adds it to `waiting_ids` if its swarm network is not available yet.
+    /// An auto-remove container is removed instead.
     fn restart_after_reboot(
         &self,
         record: &ContainerRecord,
@@ -382,7 +383,7 @@ impl Runtime {
         state: &ContainerState,
         current_boot_id: &str,
         is_alive: impl FnOnce(ProcessId) -> bool,
-        is_transient: impl FnOnce() -> bool,
+        has_auto_remove: impl FnOnce() -> bool,
     ) -> bool {
         match state.shim {
             Some(shim) => state.boot_id != current_boot_id || !is_alive(shim),
@@ -391,7 +392,7 @@ impl Runtime {
                 let has_exited = state.status == Status::Exited && state.started_at.is_some();
                 state.status.is_active()
                     || self.container_paths(container_id).run.exists()
-                    || (has_exited && is_transient() && !self.container_paths(container_id).is_being_restarted())
+                    || (has_exited && has_auto_remove() && !self.container_paths(container_id).is_being_restarted())
             }
         }
     }
@@ -511,12 +512,12 @@ impl Runtime {
 
     fn leave_networks(&self, id: &str) -> Result<()> {
         let sandbox = skep_net::SandboxId::new(id)?;
-        let existing_sandbox = self.net().sandbox(&sandbox).unwrap_or_default();
+        let previous_sandbox = self.net().sandbox(&sandbox).unwrap_or_default();
         match self.net().disconnect(&sandbox) {
             Ok(()) | Err(skep_net::Error::SandboxNotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
-        if let Some(sandbox) = existing_sandbox {
+        if let Some(sandbox) = previous_sandbox {
             self.journal().record_endpoint_events("disconnect", &sandbox);
         }
         Ok(())

@@ -214,7 +214,7 @@ impl Runtime {
         let joined_networks = self.join_networks(record)?;
         joined_networks.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
         let shared_hostname =
-            joined_networks.shared.as_ref().and_then(|shared_hostname| shared_hostname.hostname.clone());
+            joined_networks.shared.as_ref().and_then(|shared_network| shared_network.hostname.clone());
         let hostname = shared_hostname.unwrap_or_else(|| self.container_hostname(record));
         labels.iter().try_for_each(|labels| self.label_files(record, labels))?;
         self.write_etc_network_files(record, &joined_networks, &linked, &hostname)?;
@@ -279,8 +279,8 @@ impl Runtime {
         let names = hosts::own_host_names(hostname, config.domainname.as_deref());
         let entries = joined_networks.addresses(config).into_iter().map(|address| (address, names.clone()));
         let entries = linked.iter().map(|linked| (linked.address, linked.names.clone())).chain(entries).collect();
-        let text = Hosts { extra: &config.extra_hosts, host_gateway: joined_networks.host_gateway, entries };
-        write_file(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &text))?;
+        let hosts_inputs = Hosts { extra: &config.extra_hosts, host_gateway: joined_networks.host_gateway, entries };
+        write_file(paths.hosts(), &hosts::render_hosts_file(base_hosts.as_deref(), &hosts_inputs))?;
         write_file(paths.resolv_conf(), &self.build_resolv_conf(record, joined_networks.has_dns_network()))
     }
 
@@ -297,11 +297,11 @@ impl Runtime {
         let host_conf = read_file("/etc/resolv.conf").unwrap_or_default();
         // systemd-resolved's stub listens only on the host's loopback; this file lists its upstream servers.
         let read_upstream = || read_file("/run/systemd/resolve/resolv.conf");
-        let host = match resolver {
+        let source_conf = match resolver {
             Resolver::Filtered if hosts::is_systemd_resolved_stub(&host_conf) => read_upstream().unwrap_or(host_conf),
             _ => host_conf,
         };
-        hosts::render_resolv_conf(&host, &dns, resolver)
+        hosts::render_resolv_conf(&source_conf, &dns, resolver)
     }
 
     fn build_launch_config(
@@ -556,7 +556,7 @@ impl Runtime {
         lock: &FileLock,
         attach: Option<Attach>,
         dns: Option<DnsSockets>,
-        files: ContentsMemfd,
+        contents_memfd: ContentsMemfd,
         start_request: StartRequest,
     ) -> Result<(Option<UnixStream>, Vec<String>)> {
         let spawn_error = |source| Error::SpawnShim { path: "/proc/self/exe".into(), source };
@@ -575,8 +575,8 @@ impl Runtime {
         let mut fds: Vec<BorrowedFd<'_>> = vec![lock.as_fd(), mount_namespace.as_fd()];
         fds.extend(attach_sockets.iter().map(|(_, shim_end)| shim_end.as_fd()));
         fds.extend(dns.iter().flat_map(|sockets| [sockets.udp.as_fd(), sockets.tcp.as_fd()]));
-        fds.push(files.as_fd());
-        let files_sizes = files.sizes().to_vec();
+        fds.push(contents_memfd.as_fd());
+        let files_sizes = contents_memfd.sizes().to_vec();
         let start_request =
             StartRequest { attach: attach_sockets.is_some(), dns: dns.is_some(), files: files_sizes, ..start_request };
         let start_request = serde_json::to_vec(&start_request).unwrap_or_default();

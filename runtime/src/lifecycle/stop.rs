@@ -232,8 +232,8 @@ impl Runtime {
         self.call_shim(&id, &Request::Files { source, sizes, signals })
     }
 
-    /// Makes a running container stop by itself after `lease_duration`, unless the lease is renewed before; `None` cancels the
-    /// lease. The time includes host suspend.
+    /// Makes a running container stop by itself after `lease_duration`, unless the lease is renewed first; `None` cancels the lease. Time
+    /// during which the host is suspended counts.
     ///
     /// # Errors
     /// [`Error::NotRunning`] if the container is not running, [`Error::Refused`] if its shim is of an earlier release without leases.

@@ -129,14 +129,14 @@ impl Runtime {
         let allocated_ranges: Vec<OwnIds> =
             self.load_all_records()?.into_iter().filter_map(|record| record.resolved.own_ids).collect();
         let id_pool = RANGE_OWNERS.into_iter().find_map(subordinate_range).unwrap_or(FALLBACK_AUTO_RANGE);
-        let free_range = find_free_range(id_pool, size, &allocated_ranges).ok_or_else(|| {
+        let free_range_result = find_free_range(id_pool, size, &allocated_ranges).ok_or_else(|| {
             Error::InvalidConfig(format!(
                 "no range of {size} ids is left for a user namespace: remove containers, ask for fewer (--userns \
                  auto:size=…), or give the user {} a larger range in /etc/subuid and /etc/subgid",
                 RANGE_OWNERS[0]
             ))
         });
-        record.resolved.own_ids = Some(free_range?);
+        record.resolved.own_ids = Some(free_range_result?);
         Ok(Some(lock))
     }
 

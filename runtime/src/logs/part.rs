@@ -78,8 +78,8 @@ impl LogSegment {
         self.file.metadata().is_ok_and(|status| status.mtime() < time.as_second() - 1)
     }
 
-    /// The offset at which the last `remaining_lines` matching lines begin, or all if there are fewer. `remaining_lines` is reduced by the
-    /// number found.
+    /// Returns the offset at which the last `remaining_lines` matching lines begin, or that of the first matching line if there are fewer.
+    /// `remaining_lines` is reduced by the number found.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -262,8 +262,8 @@ impl SegmentReader {
         }
     }
 
-    /// Detects that the file is shorter than what was read, of which the last `partial_len` bytes are an incomplete line:
-    /// it was truncated, or a partial write was undone. If so, seeks back and returns true.
+    /// Detects that the file has become shorter than the read position, because it was truncated or a partial write was undone. If so,
+    /// seeks back and returns true. `partial_len` is the length of the incomplete line that was read last.
     ///
     /// # Errors
     /// The file cannot be read.

@@ -149,9 +149,9 @@ impl LogReader {
 
     /// Continues reading the open file; returns true at its end.
     fn read_current_segment(&mut self) -> Result<bool> {
-        let Some((text, _)) = self.text.as_mut() else { return Ok(true) };
+        let Some((segment_reader, _)) = self.text.as_mut() else { return Ok(true) };
         while self.ready.is_none() {
-            let count = text.read_line(&mut self.partial).map_err(Error::file_error("read", &self.path))?;
+            let count = segment_reader.read_line(&mut self.partial).map_err(Error::file_error("read", &self.path))?;
             if count == 0 {
                 return Ok(true);
             }
@@ -167,8 +167,8 @@ impl LogReader {
 
     /// Reads appended entries, switching to new files if this one was rotated.
     fn read_appended_entries(&mut self) -> Result<()> {
-        if let Some((text, _)) = self.text.as_mut()
-            && text.handle_truncation(self.partial.len()).map_err(Error::file_error("read", &self.path))?
+        if let Some((segment_reader, _)) = self.text.as_mut()
+            && segment_reader.handle_truncation(self.partial.len()).map_err(Error::file_error("read", &self.path))?
         {
             self.partial.clear();
         }
@@ -234,11 +234,11 @@ impl Follow for LogReader {
 }
 
 fn matches_filter(options: &LogOptions, entry: &LogEntry) -> bool {
-    let stream = match entry.stream {
+    let is_stream_selected = match entry.stream {
         LogStream::Stdout => options.stdout,
         LogStream::Stderr => options.stderr,
     };
-    stream
+    is_stream_selected
         && options.since.is_none_or(|since| entry.time >= since)
         && options.until.is_none_or(|until| entry.time <= until)
 }

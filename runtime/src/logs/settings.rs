@@ -26,7 +26,7 @@ const DEFAULT_MAX_FILES: u32 = 5;
 /// The default buffer size for `mode=non-blocking`, in bytes.
 const DEFAULT_BUFFER_SIZE: u64 = 1 << 20;
 
-/// Where output goes, and how.
+/// A container's resolved log settings: the local log file, buffering and the remote driver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogSettings {
     /// The log file; `None` if nothing is stored locally.

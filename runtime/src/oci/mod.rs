@@ -169,7 +169,7 @@ impl Containers {
             return Err(Error::Process(KernelError::Process(error)));
         }
         let poststart_hooks =
-            record.specification.hooks().as_ref().and_then(|poststart_hooks| poststart_hooks.poststart().as_ref());
+            record.specification.hooks().as_ref().and_then(|spec_hooks| spec_hooks.poststart().as_ref());
         let pid = record.init.map_or(0, |init_process| init_process.pid);
         let hook_result = hooks::run_hooks(
             "poststart",
@@ -267,7 +267,7 @@ impl Containers {
         }
         remove_state_directory(directory)?;
         let poststop_hooks =
-            record.specification.hooks().as_ref().and_then(|poststop_hooks| poststop_hooks.poststop().clone());
+            record.specification.hooks().as_ref().and_then(|spec_hooks| spec_hooks.poststop().clone());
         for hook in poststop_hooks.into_iter().flatten() {
             let hook_result = hooks::run_hooks(
                 "poststop",

@@ -43,16 +43,16 @@ pub(super) fn build_pre_exec_plan(
 ) -> Result<Plan> {
     let process = convert_process(process_spec)?;
     let filter = context.filter.map(|filter| compile_seccomp(filter, context.filters)).transpose()?.flatten();
-    let mut exec_plan = Plan::new(&process, false, filter, resolve_lsm_confinement(process_spec)?, warnings)?;
+    let mut pre_exec_plan = Plan::new(&process, false, filter, resolve_lsm_confinement(process_spec)?, warnings)?;
     // Do not reset the process state inherited from the engine that invoked this OCI runtime. That engine is a daemon, such as containerd,
     // so all its containers inherit the same state.
-    exec_plan.forgets_starter = false;
-    exec_plan.capabilities = Grant::Sets(capability_sets(process_spec, warnings)?);
-    exec_plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
-    exec_plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, exec_plan.agent.is_some()));
-    exec_plan.more_files = context.more_files.to_vec();
-    exec_plan.attributes = process_attributes(process_spec)?;
-    Ok(exec_plan)
+    pre_exec_plan.forgets_starter = false;
+    pre_exec_plan.capabilities = Grant::Sets(capability_sets(process_spec, warnings)?);
+    pre_exec_plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
+    pre_exec_plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, pre_exec_plan.agent.is_some()));
+    pre_exec_plan.more_files = context.more_files.to_vec();
+    pre_exec_plan.attributes = process_attributes(process_spec)?;
+    Ok(pre_exec_plan)
 }
 
 fn convert_process(process_spec: &Wanted) -> Result<Process> {

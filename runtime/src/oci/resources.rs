@@ -149,19 +149,19 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
     }
     for (device, limits) in resources.rdma().iter().flatten() {
         let format_limit = |name, limit: Option<u32>| limit.map(|limit| format!(" {name}={limit}")).unwrap_or_default();
-        let (hca_handle_limit, objects) =
+        let (hca_handle_limit, hca_object_limit) =
             (format_limit("hca_handle", limits.hca_handles()), format_limit("hca_object", limits.hca_objects()));
-        let line = format!("{device}{hca_handle_limit}{objects}");
+        let line = format!("{device}{hca_handle_limit}{hca_object_limit}");
         requested_limits.settings.push(CgroupSetting::new("rdma", ["rdma.max"; 2], line, "a limit of RDMA"));
     }
-    for (file, format_limit) in resources.unified().iter().flatten() {
+    for (file, value) in resources.unified().iter().flatten() {
         let Some((controller, _)) = file.split_once('.').filter(|_| !file.contains('/')) else {
             return Err(Error::Invalid(format!("invalid file {file:?} in linux.resources.unified")));
         };
         requested_limits.settings.push(CgroupSetting::new(
             controller,
             ["", file],
-            format_limit,
+            value,
             "linux.resources.unified",
         ));
     }

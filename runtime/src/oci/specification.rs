@@ -56,8 +56,8 @@ pub(super) fn load_config_json(bundle_dir: &Path) -> Result<Spec> {
     Ok(specification)
 }
 
-/// Parses a specification document that has scheduler flags at the JSON pointer `flags_pointer`. Two of them are renamed first,
-/// because the target types spell them differently.
+/// Parses a specification document that has scheduler flags at the JSON pointer `flags_pointer`. If parsing fails, it is retried with two
+/// of those flags renamed, because the target types spell them differently.
 pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags_pointer: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
@@ -128,8 +128,8 @@ pub(super) fn convert_spec_to_bundle(
     let filter = linux_spec.seccomp().as_ref();
     let context =
         ProcessContext { filter, filters: options.filters, more_files: options.more_files, state: &oci_state };
-    let mut exec_plan = program::build_pre_exec_plan(process, context, warnings)?;
-    set_linux_attributes(&mut exec_plan.attributes, linux_spec)?;
+    let mut pre_exec_plan = program::build_pre_exec_plan(process, context, warnings)?;
+    set_linux_attributes(&mut pre_exec_plan.attributes, linux_spec)?;
     Ok(Bundle {
         id: container_id.to_owned(),
         version: specification.version().clone(),
@@ -153,7 +153,7 @@ pub(super) fn convert_spec_to_bundle(
         sysctls: sysctls.into_iter().collect(),
         masked_paths: validated_masked_paths(linux_spec)?,
         read_only_paths: linux_spec.readonly_paths().clone().unwrap_or_default(),
-        plan: exec_plan,
+        plan: pre_exec_plan,
         init: false,
         hooks: specification.hooks().clone().unwrap_or_default(),
         cgroup: match options.scope {

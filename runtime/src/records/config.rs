@@ -107,7 +107,7 @@ pub struct ContainerConfig {
     pub health: Option<HealthCheck>,
     /// The stop signal; `None` for the image's, else SIGTERM.
     pub stop_signal: Option<String>,
-    /// Seconds that `stop` waits before it kills the container; -1 waits forever. `None` uses the image's timeout, or 10 if it has none.
+    /// Seconds that `stop` waits before it kills the container; -1 waits forever. `None` means 10.
     pub stop_timeout: Option<i64>,
     /// Resource limits of processes.
     pub ulimits: Vec<Ulimit>,

@@ -103,5 +103,5 @@ impl Roots {
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
     let device_and_inode = |path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
-    device_and_inode(a).is_some_and(|metadata| Some(metadata) == device_and_inode(b))
+    device_and_inode(a).is_some_and(|file_id| Some(file_id) == device_and_inode(b))
 }

@@ -120,8 +120,8 @@ impl Volumes {
         }
     }
 
-    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `is_anonymous` means
-    /// that its name was generated.
+    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `is_anonymous` means that the volume's
+    /// name was generated.
     ///
     /// # Errors
     /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] if its path holds files that belong to no volume, or a

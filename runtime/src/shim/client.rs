@@ -12,7 +12,7 @@ use super::disk::Ticket;
 use crate::streams::control::Request;
 use crate::streams::framed::FramedSocket;
 
-/// Bytes of pending output above which the client that started the container applies backpressure to it.
+/// Bytes of pending output above which the client that started the container blocks the container's output.
 const BACKPRESSURE_THRESHOLD: usize = 128 << 10;
 /// Bytes of pending output above which a client is disconnected, unless it is the client that started the container.
 const DISCONNECT_THRESHOLD: usize = 1 << 20;

@@ -78,8 +78,8 @@ impl DiskQueue {
         self.completed += self.worker.as_ref().and_then(|worker| worker.completions.read().ok()).unwrap_or(0);
     }
 
-    pub(super) fn is_complete(&self, write_sequence_number: Ticket) -> bool {
-        write_sequence_number.0 <= self.completed
+    pub(super) fn is_complete(&self, ticket: Ticket) -> bool {
+        ticket.0 <= self.completed
     }
 
     pub(super) fn is_full(&self) -> bool {

@@ -17,8 +17,8 @@ use crate::kernel::fence::ExternalFence;
 /// How long after the grace period the fence process kills the container if the shim has not.
 const FENCE_DELAY: Duration = Duration::from_secs(1);
 
-/// The timers for a container's optional lease: a deadline at which the shim stops the container unless the container's supervisor has
-/// renewed it.
+/// The timers for a container's optional lease. The shim stops the container at the lease's deadline, unless the container's supervisor has
+/// renewed the lease.
 #[derive(Default)]
 pub(super) struct Lease {
     alarm: Option<Alarm>,
@@ -78,8 +78,8 @@ impl Shim {
         self.ensure_fence()
     }
 
-    /// Starts a watchdog process (`ExternalFence`) that kills the container if its lease is not renewed in time. Does nothing if the
-    /// container has no lease or a watchdog is already running.
+    /// Starts a fence process (`ExternalFence`) that kills the container if its lease is not renewed in time. Does nothing if the container
+    /// is not running, has no lease, or already has a fence process.
     pub(super) fn ensure_fence(&mut self) -> Result<()> {
         let (Some(container_run), Some(timer)) = (self.phase.current_run_mut(), self.lease.fence_timer()) else {
             return Ok(());

@@ -162,12 +162,12 @@ struct LogProcess {
 
 impl LogProcess {
     fn new(settings: &LogSettings, context: &ShimContext) -> Self {
-        let ShimContext { roots: root_paths, id, .. } = context;
+        let ShimContext { roots, id, .. } = context;
         let arguments = vec![
             "__log".into(),
-            root_paths.root.clone().into(),
-            root_paths.run_root.clone().into(),
-            root_paths.cgroup_parent.clone().into(),
+            roots.root.clone().into(),
+            roots.run_root.clone().into(),
+            roots.cgroup_parent.clone().into(),
             id.clone().into(),
         ];
         let buffer_limit = settings.buffer.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));

@@ -1,6 +1,6 @@
 //! The shim: one small process per container, its init's parent, alive as long as the container.
 //!
-//! [`crate::lifecycle::start_containers`] spawns the shim as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`. The shim's standard input is a
+//! [`crate::lifecycle::start`] spawns the shim as `skep __shim ROOT RUN_ROOT CGROUP_PARENT ID`. The shim's standard input is a
 //! socket to the spawning process (the starter). The table lists the shim's phases in order, with the module that implements each:
 //!
 //! | phase | what happens | file |

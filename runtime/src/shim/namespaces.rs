@@ -33,7 +33,7 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     let resolve_path = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (keep_netns, used_paths) = (keep_netns.map(resolve_path), used_paths.map(resolve_path).collect::<Vec<_>>());
     let (volumes, containers) = (resolve_path(&roots.volumes()), resolve_path(&roots.container_run_root()));
-    let is_used = |path: &Path| used_paths.iter().any(|used_paths| path.starts_with(used_paths));
+    let is_used = |path: &Path| used_paths.iter().any(|used_path| path.starts_with(used_path));
     for path in releasable_mounts(&mountinfo, &volumes, &containers)
         .filter(|path| Some(path) != keep_netns.as_ref() && !is_used(path))
     {
@@ -81,7 +81,8 @@ fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
     Ok(mount(Some(fd_path.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-/// Mount points below `volumes`, shared memory below `containers_dir`, and nsfs mounts, from proc_pid_mountinfo(5).
+/// Parses proc_pid_mountinfo(5) and returns the mount points below `volumes`, those of shared memory below `containers_dir`, and those of
+/// nsfs mounts.
 fn releasable_mounts<'a>(
     mountinfo: &'a str,
     volumes: &'a Path,

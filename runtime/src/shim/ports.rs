@@ -36,7 +36,7 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Reserves a container's ports; those in `ipv4_only_ports` are IPv4-only.
+    /// Reserves a container's published ports. Those in `ipv4_only_ports` get no IPv6 listener.
     ///
     /// # Errors
     /// The ports cannot be bound in rootless mode.

@@ -30,7 +30,7 @@ impl Shim {
         }
     }
 
-    /// A client has sent data or has disconnected.
+    /// Reads and handles a client's frames, and handles its disconnection.
     pub(super) fn handle_client_frames(&mut self, client_index: usize) {
         let had_stdin = self.clients.client_mut(client_index).wants_stdin();
         for (frame_kind, payload) in self.clients.client_mut(client_index).read() {
@@ -155,15 +155,15 @@ impl Shim {
             .and_then(|updates_file| self.files.with_updates(updates_file, sizes))
             .map_err(read_error())?;
         let contents = self.files.read().map_err(read_error())?;
-        let mut to_send = BTreeSet::new();
+        let mut signals_to_send = BTreeSet::new();
         let rewrite_result =
             match self.phase.current_run().and_then(|container_run| container_run.memory_files.as_ref()) {
                 Some(files) => files
-                    .rewrite_changed_files(&contents, |index| to_send.extend(signals.get(index).copied().flatten())),
+                    .rewrite_changed_files(&contents, |index| signals_to_send.extend(signals.get(index).copied().flatten())),
                 None => Ok(()),
             };
         // Signal the container even if one in-memory file could not be written, because the other files have changed.
-        to_send.into_iter().for_each(|signal| self.signal_container(signal));
+        signals_to_send.into_iter().for_each(|signal| self.signal_container(signal));
         rewrite_result.map_err(Error::syscall_error("write a secret or config to tmpfs"))
     }
 

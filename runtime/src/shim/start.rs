@@ -60,8 +60,8 @@ impl Shim {
     /// Creates the container and starts its process. Returns warnings for the user.
     ///
     /// # Errors
-    /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what
-    /// `tear_down` removes.
+    /// The container cannot be created, or its program cannot be run. Nothing of this run is left then, except what `tear_down_container`
+    /// removes.
     pub(super) fn start_container_process(&mut self, mut launch_config: Launch) -> Result<Vec<String>> {
         require_namespace_owners_alive(&launch_config)?;
         self.output.log.start()?;
@@ -174,9 +174,9 @@ impl Shim {
         let (message, exit_code) = match error {
             Error::Kernel(source) => {
                 let message = DisplayChain(error).to_string();
-                let runtime =
+                let message_prefix =
                     "failed to create task for container: failed to create shim task: OCI runtime create failed";
-                (format!("{runtime}: {message}"), source.exit_code())
+                (format!("{message_prefix}: {message}"), source.exit_code())
             }
             other => (DisplayChain(other).to_string(), other.exit_code()),
         };

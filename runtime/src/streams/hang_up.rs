@@ -51,7 +51,7 @@ impl Runtime {
     }
 }
 
-/// Whether the container now has a different shim, which supervises a later run that was started by the process that cleaned up the
+/// Whether `current_shim` differs from `previous_shim`. If so, it supervises a later run, started by the process that cleaned up the
 /// previous run.
 fn is_different_shim(current_shim: ProcessId, previous_shim: Option<ProcessId>) -> bool {
     previous_shim.is_some_and(|previous_shim| previous_shim != current_shim)

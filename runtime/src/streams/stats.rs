@@ -185,7 +185,8 @@ fn read_net_dev(process: ProcessId) -> String {
     fs::read_to_string(format!("/proc/{}/net/dev", process.pid)).unwrap_or_default()
 }
 
-/// Reads /proc/PID/net/dev: each interface but the loopback, and its counters, from [`RX_BYTES_INDEX`] and from [`TX_BYTES_INDEX`] on.
+/// Parses `/proc/PID/net/dev` into the name and counters of each interface except loopback. The receive counters start at
+/// [`RX_BYTES_INDEX`], and the transmit counters at [`TX_BYTES_INDEX`].
 fn counters(text: &str) -> impl Iterator<Item = (&str, impl Iterator<Item = u64>)> {
     text.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;

@@ -101,10 +101,10 @@ fn compile_architecture(profile: &Profile, rules: &[Rule], default_action: u32, 
 
     // The first system call number of each range, and its outcome.
     let mut ranges: Vec<(u32, Outcome)> = Vec::new();
-    let mut add_range = |first_syscall: u32, syscall_policy: Outcome| {
+    let mut add_range = |first_syscall: u32, outcome: Outcome| {
         ranges.pop_if(|(last_start, _)| *last_start == first_syscall);
-        if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != syscall_policy) {
-            ranges.push((first_syscall, syscall_policy));
+        if ranges.last().is_none_or(|(_, last_outcome)| *last_outcome != outcome) {
+            ranges.push((first_syscall, outcome));
         }
     };
     let unconditional_outcome = |action: u32| Outcome { rules: Vec::new(), otherwise: action };
@@ -170,12 +170,12 @@ fn compile_binary_search(ranges: &[(u32, Outcome)]) -> Program {
     }
 }
 
-fn compile_outcome(syscall_policy: &Outcome) -> Program {
+fn compile_outcome(outcome: &Outcome) -> Program {
     let mut bpf_program = Vec::new();
-    for (conditions, action) in &syscall_policy.rules {
+    for (conditions, action) in &outcome.rules {
         bpf_program.extend(compile_rule(conditions, *action));
     }
-    bpf_program.push(bpf_instruction(RETURN, 0, 0, syscall_policy.otherwise));
+    bpf_program.push(bpf_instruction(RETURN, 0, 0, outcome.otherwise));
     bpf_program
 }
 

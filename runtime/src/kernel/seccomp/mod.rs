@@ -26,8 +26,8 @@ pub(crate) fn default_profile() -> Result<Seccomp> {
         .map_err(|error| invalid_profile_error(error.to_string()))
 }
 
-/// The seccomp filter for a process of a container. A privileged container that uses the default profile gets no filter. Otherwise, a
-/// `is_privileged` process gets the profile's rules for all capabilities.
+/// The seccomp filter for a process of a container. A privileged container that uses the default profile gets no filter. Otherwise, if
+/// `is_privileged` is set, the process gets the profile's rules for all capabilities.
 pub(crate) fn container_filter(
     container: &KernelConfig,
     process: &Process,

@@ -47,7 +47,7 @@ fn move_mount(source_fd: RawFd, (directory, path): (RawFd, &CStr), flags: libc::
     Ok(())
 }
 
-/// Sets and clears `MOUNT_ATTR_…` of a mount and, with `recursive`, of all below it. `MOUNT_ATTR_IDMAP` needs `user_namespace`,
+/// Sets and clears `MOUNT_ATTR_…` flags on a mount and, with `recursive`, on all its submounts. `MOUNT_ATTR_IDMAP` needs `user_namespace`,
 /// the user namespace that maps the files' owners.
 pub(crate) fn set_attributes(
     mount: BorrowedFd<'_>,

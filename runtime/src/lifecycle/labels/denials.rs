@@ -66,11 +66,11 @@ impl Runtime {
     }
 
     /// Advice for resolving an SELinux denial on `path` that keeps the container confined, if there is any.
-    fn label_remedy(&self, record: &ContainerRecord, path: &Path, label: &str, takes_z: bool) -> Option<&'static str> {
+    fn label_remedy(&self, record: &ContainerRecord, path: &Path, label: &str, supports_relabel: bool) -> Option<&'static str> {
         match selinux::type_of(label) {
             "nfs_t" => Some("run `setsebool -P virt_use_nfs on`"),
             "cifs_t" => Some("run `setsebool -P virt_use_samba on`"),
-            _ if !takes_z || !is_safe_to_relabel(self.roots(), path) => None,
+            _ if !supports_relabel || !is_safe_to_relabel(self.roots(), path) => None,
             _ if record.is_task() => Some("relabel it with relabel=shared in --mount (:z in a stack file)"),
             _ => Some("relabel it with -v SOURCE:TARGET:z"),
         }

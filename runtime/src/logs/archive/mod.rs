@@ -286,9 +286,9 @@ fn summarize(mut entries: Vec<Entry>) -> Vec<ArchivedService> {
     entries.sort_by_key(|entry| entry.manifest.owner.created);
     let mut services = BTreeMap::new();
     for entry in entries {
-        let (bytes, oldest_owner) = (entry.bytes(), entry.manifest.owner);
-        let key = (oldest_owner.service_name.clone(), oldest_owner.service_id.clone());
-        let service = services.entry(key).or_insert(ArchivedService { oldest: oldest_owner, tasks: 0, bytes: 0 });
+        let (bytes, owner) = (entry.bytes(), entry.manifest.owner);
+        let key = (owner.service_name.clone(), owner.service_id.clone());
+        let service = services.entry(key).or_insert(ArchivedService { oldest: owner, tasks: 0, bytes: 0 });
         service.tasks += 1;
         service.bytes += bytes;
     }
@@ -317,7 +317,7 @@ fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
     let sizes_by_index: BTreeMap<_, _> = names
         .iter()
         .filter_map(|name| index_of(name))
-        .map(|file_metadata| (file_metadata, size_of(file_metadata)))
+        .map(|index| (index, size_of(index)))
         .collect();
     Ok(sizes_by_index.into_iter().collect())
 }

@@ -53,7 +53,7 @@ pub struct LogSweeper {
     modified: Option<SystemTime>,
     /// When the log archive's next cleanup is due, in seconds of host uptime summed over all boots.
     due: u64,
-    /// The bytes that the log archive used before the last sweep.
+    /// The size of the unexpired logs at the last sweep, before any were evicted for size, in bytes.
     used_bytes: u64,
     used_inodes: u64,
 }

@@ -150,10 +150,10 @@ impl Default for RetryPolicy {
 
 /// Stores and forwards a container's log; returns the process's exit code. `is_restart`: this replaces an earlier process,
 /// so the collector does not have to be reachable yet.
-pub(crate) fn main(state_dirs: &Roots, container_id: &str, is_restart: bool) -> i32 {
+pub(crate) fn main(roots: &Roots, container_id: &str, is_restart: bool) -> i32 {
     let Ok(input) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return 125 };
     let launch_config =
-        Launch::load(&state_dirs.container_paths(container_id)).map_err(|error| DisplayChain(&error).to_string());
+        Launch::load(&roots.container_paths(container_id)).map_err(|error| DisplayChain(&error).to_string());
     match launch_config.and_then(|launch_config| open_outputs(launch_config, is_restart)) {
         Ok((file, send_queue)) => {
             crate::kernel::trim_memory();

@@ -76,8 +76,8 @@ impl Sender {
         self.queue.mark_drained();
     }
 
-    /// Sends a log entry, retrying as long as the policy allows. If it is dropped, it counts as `lost_lines` lines.
-    fn send_entry_with_retries(&mut self, entry: &LogEntry, lost_lines: u64) {
+    /// Sends a log entry, retrying as long as the policy allows. If the entry is dropped, it counts as `line_count` lost lines.
+    fn send_entry_with_retries(&mut self, entry: &LogEntry, line_count: u64) {
         let partial_line = self.track_partial_line(entry.stream, entry.line.ends_with(b"\n"));
         let text = String::from_utf8_lossy(&entry.line);
         self.number += 1;
@@ -104,7 +104,7 @@ impl Sender {
             match attempt {
                 // Retry the first failure at once, because the collector may just have restarted.
                 0 => {}
-                _ if should_give_up => return self.queue.drop_pending(lost_lines),
+                _ if should_give_up => return self.queue.drop_pending(line_count),
                 _ => _ = self.queue.mark_collector_down_and_wait(backoff_delay(&retry_policy, attempt - 1)),
             }
         }

@@ -51,7 +51,7 @@ impl LogFilter {
     }
 }
 
-/// What to search for.
+/// The parameters of a search of task logs.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct LogQuery {
@@ -67,7 +67,7 @@ pub struct LogQuery {
 pub trait LogSink {
     /// Whether to search this task's log.
     fn select(&mut self, owner: &LogOwner) -> bool;
-    /// Judges from its name alone whether a container may belong to one of the tasks being searched. Used when the container's
+    /// Whether a container may belong to one of the tasks being searched, judging by the container's name alone. Used when its
     /// configuration cannot be read.
     fn may_select(&self, _container_name: &str) -> bool {
         true
@@ -147,8 +147,8 @@ impl Runtime {
                     }
                 }
                 Some(Err(error)) => {
-                    let config_paths = self.reserved_names_of(id)?;
-                    if config_paths.is_empty() || config_paths.iter().any(|name| sink.may_select(name)) {
+                    let container_names = self.reserved_names_of(id)?;
+                    if container_names.is_empty() || container_names.iter().any(|name| sink.may_select(name)) {
                         sink.failed(error);
                     }
                 }

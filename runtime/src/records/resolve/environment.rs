@@ -1,7 +1,7 @@
 //! Environment variables: the user's, the image's, and the ones every container has.
 //!
-//! [`merge_env_variables`] produces the stored environment ([`super::resolve`]); [`add_default_variables`] runs at each
-//! start, since the host name may have changed.
+//! [`merge_env_variables`] produces the stored environment when a container is created; [`add_default_variables`] runs at each start, since
+//! the host name may have changed.
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

@@ -19,7 +19,7 @@ pub(super) fn resolve_health_check(
     let mut health_check = match (user_check, from_image) {
         (Some(user_check), from_image) => {
             let image_check = from_image.unwrap_or_default();
-            let first_nonzero = |preferred: i64, other: i64| if preferred == 0 { other } else { preferred };
+            let first_nonzero = |preferred: i64, fallback: i64| if preferred == 0 { fallback } else { preferred };
             HealthCheck {
                 test: if user_check.test.is_empty() { image_check.test } else { user_check.test.clone() },
                 interval_ns: first_nonzero(user_check.interval_ns, image_check.interval_ns),

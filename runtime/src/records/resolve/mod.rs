@@ -4,8 +4,8 @@
 //! The merge rules match Docker's, and each submodule covers one group of settings. When a container is created,
 //! [`merge_with_image_config`] combines the user's and the image's command, environment, labels, ports and health check, and the result is
 //! stored. Every start converts that result to kernel settings with [`build_main_process`] (environment and capabilities),
-//! [`parse_security_options`], [`to_kernel_mounts`] and [`resolve_resource_limits`]. The `create` command also calls these four functions,
-//! to reject invalid settings early.
+//! [`parse_security_options`], [`to_kernel_mounts`] and [`resolve_resource_limits`]. The `create` command also calls all of these except
+//! `to_kernel_mounts`, to reject invalid settings early.
 
 mod command;
 mod environment;

@@ -19,7 +19,7 @@ pub(super) fn collect_exposed_ports(config: &ContainerConfig, image: &ImageConfi
     exposed_ports
 }
 
-/// The ports that the user publishes, plus all of `exposed_ports` with `-P`.
+/// The ports that the user publishes. With `-P`, all of `exposed_ports` are added.
 pub(super) fn collect_published_ports(config: &ContainerConfig, exposed_ports: &[String]) -> Vec<PortMapping> {
     let mut ports = config.ports.clone();
     if config.publish_all {

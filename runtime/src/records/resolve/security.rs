@@ -8,7 +8,7 @@ use crate::kernel::selinux::Options as SelinuxOptions;
 use crate::kernel::{self, AppArmor, Seccomp, apparmor};
 use crate::records::config::ContainerConfig;
 
-/// Docker's default set, plus `cap_add` and minus `cap_drop`; `ALL` in either means every capability.
+/// Docker's default capabilities, minus `cap_drop` and plus `cap_add`; `ALL` in either means every capability.
 ///
 /// # Errors
 /// A capability name is unknown.

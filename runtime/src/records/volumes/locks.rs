@@ -108,8 +108,8 @@ pub(super) fn read_marker(path: &Path) -> Result<Option<String>> {
 }
 
 impl Volumes {
-    /// Durably creates a marker file, unless it exists. Markers are symbolic links, because a link gets its value atomically and needs no
-    /// data block.
+    /// Durably creates a marker, unless it exists. Markers are symbolic links, because a link gets its value atomically and needs no data
+    /// block.
     pub(super) fn write_marker(&self, directory: &Path, marker: &str, value: &str) -> Result<()> {
         let path = directory.join(marker);
         self.with_reserve(|| match symlink(value, &path) {
@@ -185,7 +185,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
     pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
         self.check_no_own_mount(name)?;
-        // The volume is locked by an operation that has installed only some of its volumes so far.
+        // With both markers, the volume is locked by an operation that has installed only some of its volumes so far.
         if let Some(operation) = read_marker(&self.directory().join(name).join(LOCKED))?
             && read_marker(&self.directory().join(name).join(INSTALLED))?.is_some()
         {

@@ -16,7 +16,8 @@ use crate::files;
 
 /// The disk space to set aside. XFS needs several hundred KiB free to create an inode.
 const RESERVE_BYTES: u64 = 2 << 20;
-/// A child that another thread has forked holds the deleted space reservation file open until its exec(2), so the inode may be freed late.
+/// How many times a write is retried after the reserve file has been deleted. The file's inode may be freed late, because a child that
+/// another thread has forked holds the file open until its exec(2).
 const INODE_RELEASE_RETRIES: u32 = 50;
 /// The amount by which the reserved-space file is shrunk each time a volume operation finds the disk full. It is small because the process
 /// that filled the disk would consume any extra space.

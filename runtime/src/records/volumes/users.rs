@@ -84,8 +84,7 @@ impl Volumes {
     /// Fails if a container that mounts the volume and matches `is_selected` is active.
     ///
     /// # Errors
-    /// Fails if a running container that matches `is_selected` mounts the volume. The error is [`Error::VolumeBusy`] if all such containers
-    /// are swarm tasks, which the managers will stop, and [`Error::VolumeConflict`] otherwise.
+    /// [`Error::VolumeBusy`] if all such containers are swarm tasks, which the managers will stop, and [`Error::VolumeConflict`] otherwise.
     pub fn check_stopped(&self, name: &str, is_selected: impl Fn(&VolumeUser) -> bool) -> Result<()> {
         let active_users = self.read_users(name)?.into_iter().filter(|user| user.is_active && is_selected(user));
         match active_users.map(|user| user.record).min_by_key(ContainerRecord::is_task) {

@@ -12,7 +12,7 @@ use crate::kernel::process::{ProcessId, signal_if_alive};
 const GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Sends SIGHUP, SIGTERM and SIGKILL to the session of `leader_pid` and its descendants, until none is left.
+/// Sends SIGHUP, SIGTERM and SIGKILL in turn to the processes in the session of `leader_pid` and to their descendants, until none is left.
 pub(super) fn terminate_session(leader_pid: i32) {
     let mut session_processes = BTreeMap::new();
     for signal in [libc::SIGHUP, libc::SIGTERM, libc::SIGKILL] {
