@@ -135,10 +135,10 @@ impl Archiver<'_> {
         // Ignore the parent snapshot's tree unless it is reusable, because reading a tree that is in S3 archive storage (Glacier) would
         // fail the backup.
         let previous_tree = previous_tree.filter(|id| self.blobs.is_reusable((**id, BlobType::Tree)));
-        let mut previous_tree =
+        let mut previous_entries =
             previous_tree.map(|id| self.blobs.try_read_tree(&id)).transpose()?.flatten().unwrap_or_default();
-        previous_tree.reverse();
-        self.directories.push(Directory { node, nodes: Vec::new(), previous: previous_tree });
+        previous_entries.reverse();
+        self.directories.push(Directory { node, nodes: Vec::new(), previous: previous_entries });
         Ok(())
     }
 

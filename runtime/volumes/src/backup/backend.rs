@@ -14,7 +14,7 @@ use super::crypto::{Cipher, sha256};
 use super::store::{CONFIG, Object, Store, object_name};
 use crate::error::{Error, Result};
 
-/// How often an operation starts again because another node has changed the repository.
+/// How many times an operation may start again because another node has changed the repository.
 const RESTARTS_MAX: u32 = 9;
 const RESTART_DELAY_FIRST: Duration = Duration::from_millis(50);
 const READERS: usize = 4;

@@ -99,8 +99,8 @@ fn derive_cipher(file: &KeyFile, password: &[u8]) -> Option<Cipher> {
     {
         return None;
     }
-    let (encryption_key, k, scrypt_block_size) = file.kdf_key(&password).ok()?.to_keys();
-    Cipher::new(&encryption_key, &k, &scrypt_block_size)
+    let (encryption_key, mac_k, mac_r) = file.kdf_key(&password).ok()?.to_keys();
+    Cipher::new(&encryption_key, &mac_k, &mac_r)
 }
 
 #[expect(clippy::disallowed_methods, reason = "restic's key files record their creation time")]

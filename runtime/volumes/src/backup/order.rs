@@ -62,7 +62,7 @@ pub(super) fn sort_as_saved(files: &mut [SnapshotFile]) {
 /// without the snapshots that may be dated too late, and once without those that may be dated too early. A snapshot expires only if at
 /// least one pass evaluated it and neither kept it.
 pub(super) fn expired(files: &[SnapshotFile], retention: &Retention) -> RusticResult<BTreeSet<SnapshotId>> {
-    let keep_count = |keep_count: u32| i32::try_from(keep_count).unwrap_or(i32::MAX);
+    let keep_count = |count: u32| i32::try_from(count).unwrap_or(i32::MAX);
     let options = KeepOptions::default()
         .keep_last(keep_count(retention.last))
         .keep_hourly(keep_count(retention.hourly))

@@ -59,8 +59,8 @@ fn attempt(repository_inspector: &mut Inspector<'_>, may_postpone: bool) -> Resu
     let storage_backend = repository_inspector.backend;
     let (now, earlier_files) = (storage_backend.store.now()?, storage_backend.store.list_ids(FileType::Index)?);
     let mut repository_scan = repository_inspector.survey(storage_backend.read_snapshots(|_| true)?, |_| false)?;
-    let are_marks_earlier = earlier_files.iter().all(|id| repository_scan.blobs.index.files.contains_key(id));
-    if !are_marks_earlier || repair_index(&repository_scan, repository_inspector.progress)? {
+    let are_earlier_files_present = earlier_files.iter().all(|id| repository_scan.blobs.index.files.contains_key(id));
+    if !are_earlier_files_present || repair_index(&repository_scan, repository_inspector.progress)? {
         return Err(storage_backend.changed());
     }
     let prune_plan = Plan::new(&repository_scan, now, may_postpone);

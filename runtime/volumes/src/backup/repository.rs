@@ -146,14 +146,14 @@ impl Repository {
         let matching_snapshots =
             self.backend.read_snapshots(|candidate| !id.is_empty() && candidate.to_hex().starts_with(id))?;
         let store = &self.backend.store;
-        let count = match (matching_snapshots.files.as_slice(), matching_snapshots.unreadable.len()) {
+        let quantifier = match (matching_snapshots.files.as_slice(), matching_snapshots.unreadable.len()) {
             ([snapshot], 0) => return restore(&self.backend, snapshot, target, progress),
             ([], 1) => return Err(store.damaged(&format!("the file of snapshot {id} cannot be decrypted"))),
             ([], 0) => "no",
             _ => "more than one",
         };
         let url = store.url();
-        Err(Error::new(format!("the backup repository {url} has {count} snapshot {id:?}: see `skep backup ls`")))
+        Err(Error::new(format!("the backup repository {url} has {quantifier} snapshot {id:?}: see `skep backup ls`")))
     }
 
     /// Among the snapshots that have all of `tags`, removes those that `retention` does not select, and returns their number. If all

@@ -197,10 +197,10 @@ fn run_worker(
     queue: &Mutex<Receiver<Vec<Part>>>,
     target: &Path,
     progress: &Progress,
-    failure: &OnceLock<Error>,
+    first_error: &OnceLock<Error>,
 ) -> Result<()> {
     let (mut cursor, mut decompressor) = (Cursor::new(open_root(target)?), Decompressor::default());
-    let next_request = || queue.lock().ok()?.recv().ok().filter(|_| failure.get().is_none());
+    let next_request = || queue.lock().ok()?.recv().ok().filter(|_| first_error.get().is_none());
     while let Some(request_parts) = next_request() {
         let start_offset = request_parts[0].blob.range_in_pack().start;
         let end_offset = request_parts.iter().map(|part| part.blob.range_in_pack().end).fold(start_offset, u64::max);

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The stall timeout for uploads. It is longer than `STALL_TIMEOUT`, because the socket's buffer hides the progress of the last megabytes.
 const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// No retry of an S3 request starts later than this after its first attempt.
+/// How long after its first attempt an S3 request is still retried. A server that has responded before always gets at least one retry.
 const RETRY_PERIOD: Duration = Duration::from_secs(13);
 /// Replaces `RETRY_PERIOD` when the server throttles requests.
 const THROTTLED_RETRY_PERIOD: Duration = Duration::from_secs(120);

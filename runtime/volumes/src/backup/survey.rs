@@ -72,17 +72,17 @@ impl<'a> Inspector<'a> {
             let results = map_in_parallel(batch, |pack_index| {
                 let pack = &index.packs[*pack_index];
                 let is_known_intact = !pack.is_faulty && self.intact.contains(&pack.id);
-                let pack_to_read = pack
+                let object_to_read = pack
                     .object
-                    .filter(|pack_to_read| !is_known_intact && !pack_to_read.is_archived && !pack.blobs.is_empty());
-                pack_to_read.map(|pack_to_read| self.read_pack(pack, &pack_to_read)).transpose()
+                    .filter(|object| !is_known_intact && !object.is_archived && !pack.blobs.is_empty());
+                object_to_read.map(|object| self.read_pack(pack, &object)).transpose()
             })?;
             for (pack_index, result) in batch.iter().zip(results) {
                 let Some((matches_hash, lost_flags)) = result else { continue };
                 let pack = &mut index.packs[*pack_index];
                 pack.is_faulty = !matches_hash || !pack.has_expected_size() || lost_flags.contains(&true);
                 pack.blobs.iter_mut().zip(lost_flags).for_each(|(blob, is_lost)| blob.is_lost = is_lost);
-                self.bytes_read += pack.object.map_or(0, |pack_to_read| pack_to_read.size);
+                self.bytes_read += pack.object.map_or(0, |object| object.size);
                 let results = if pack.is_faulty { &mut self.damaged } else { &mut self.intact };
                 results.insert(pack.id);
             }

@@ -52,13 +52,13 @@ pub fn clone_tree(source: &Path, target: &Path, state_dir: &Path, pass: Pass, pr
 fn clone_with_cache(
     source: &Path,
     target: &Path,
-    sync_state: &Path,
+    state_dir: &Path,
     pass: Pass,
     progress: &Progress,
     cache_bytes: u64,
 ) -> Result<()> {
     let (mut source_walk, mut sync_state, mut stamper) =
-        (Walk::new(source, pass)?, State::open(sync_state)?, Stamper::new()?);
+        (Walk::new(source, pass)?, State::open(state_dir)?, Stamper::new()?);
     let mut target_tree = Mirror::new(create_root(target)?);
     // The previous pass's file records stay readable through their open descriptor after the list is removed.
     sync_state.remove_list(UPDATED)?;

@@ -30,7 +30,7 @@ pub(super) struct Patch<'a> {
 }
 
 impl Patch<'_> {
-    /// The threads take segments in turn, so that the disk is still read in order.
+    /// Applies the patch on up to `thread_count` threads. The threads take segments in turn, so that the disk is still read in order.
     pub(super) fn apply(&self, thread_count: usize, buffers: &mut Buffers) -> io::Result<()> {
         let next_offset = &Mutex::new(0);
         thread::scope(|scope| {

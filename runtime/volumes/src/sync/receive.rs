@@ -42,9 +42,9 @@ pub fn receive_tree(
     mut output: impl Write + Send,
     progress: &Progress,
 ) -> Result<()> {
-    let (state_dir, connection) = (State::open(state_dir)?, Connection::new(&mut input, &mut output));
+    let (state, connection) = (State::open(state_dir)?, Connection::new(&mut input, &mut output));
     let cursor = Cursor::new(create_root(target)?);
-    Receiver { connection, state: state_dir, cursor, stamper: Stamper::new()?, pass, progress }.run(target)
+    Receiver { connection, state, cursor, stamper: Stamper::new()?, pass, progress }.run(target)
 }
 
 /// A file whose content must be compared.

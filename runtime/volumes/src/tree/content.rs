@@ -68,7 +68,7 @@ pub(crate) fn read_up_to(file: &File, offset: u64, buffer: &mut [u8]) -> io::Res
     Ok(bytes_read)
 }
 
-/// Splits `0..length` into blocks, and returns the runs of consecutive blocks that `is_block_selected` accepts.
+/// Splits `0..total_bytes` into blocks, and returns the runs of consecutive blocks that `is_block_selected` accepts.
 pub(crate) fn select_runs(
     total_bytes: usize,
     block_bytes: usize,
