@@ -193,8 +193,8 @@ pub(crate) fn dup_onto(source_fd: BorrowedFd<'_>, target_fd: RawFd) -> io::Resul
         check_syscall_result(unsafe { libc::fcntl(target_fd, libc::F_SETFD, 0) }.into())?;
         return Ok(());
     }
-    // SAFETY: dup2(2) takes two integers; `target_fd` is one of the standard streams, which no owner in
-    // this program closes.
+    // SAFETY: dup2(2) takes two integers. `target_fd` is a standard stream or, just before an exec, the init's status channel; no owner in
+    // this program closes it.
     check_syscall_result(unsafe { libc::dup2(source_fd.as_raw_fd(), target_fd) }.into())?;
     Ok(())
 }
