@@ -47,8 +47,7 @@ macro_rules! parted {
 
 parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
-/// One page of the tasks whose ID follows `cursor`, in ID order. A client that sends no ID predates pagination and gets
-/// all tasks.
+/// One page of the tasks whose ID follows `cursor`, in ID order. A client that sends no cursor predates pagination and gets all tasks.
 pub(crate) fn page_of_tasks<'a>(
     tasks: impl Iterator<Item = &'a Arc<model::Task>>,
     cursor: Option<&str>,

@@ -149,12 +149,12 @@ impl Liveness {
         for loop_state in lock(&self.0.loops).values() {
             let active_waits = lock(&loop_state.waits);
             // Load the polling flag before the timestamp, so that a poll that has just started does not get the previous poll's time.
-            let (has_time_limit, since_ms) =
+            let (is_polling, since_ms) =
                 (loop_state.is_being_polled.load(SeqCst), loop_state.polled_ms.load(SeqCst));
             let loop_wait =
-                Wait { subject: if has_time_limit { BLOCKED } else { IDLE }, since_ms, must_end: has_time_limit };
+                Wait { subject: if is_polling { BLOCKED } else { IDLE }, since_ms, must_end: is_polling };
             for tracked_wait in
-                active_waits.values().chain((has_time_limit || active_waits.is_empty()).then_some(&loop_wait))
+                active_waits.values().chain((is_polling || active_waits.is_empty()).then_some(&loop_wait))
             {
                 let age_ms = now_ms.saturating_sub(tracked_wait.since_ms);
                 let is_stalled = tracked_wait.must_end && age_ms > limit_ms;

@@ -1,7 +1,7 @@
 //! Key rotation for encrypted overlay networks. The first keys are created with the first such network.
 //!
 //! ```text
-//! oldest … | the one that nodes send with | the next one, which all know before anybody uses it
+//! older keys, for decryption only | the key that nodes encrypt with | the next key, distributed before any node uses it
 //! ```
 
 use std::time::Duration;

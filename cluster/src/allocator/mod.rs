@@ -42,7 +42,7 @@ pub(crate) struct Allocator {
 }
 
 impl Allocator {
-    /// Shares the lock `lock` with everything else that allocates addresses and ports.
+    /// Creates an allocator that shares `lock` with everything else that allocates addresses and ports.
     pub(crate) fn new(lock: AllocationLock) -> Self {
         Self { lock, ..Self::default() }
     }

@@ -22,7 +22,7 @@ const ADDRESSES_PER_NODE: usize = 4;
 /// A subnet larger than the default takes at most `1 / 2^POOL_SHARE` of a pool.
 const POOL_SHARE: u8 = 4;
 
-/// All networks that are not being deleted.
+/// All networks, except those that are being deleted and have no subnet.
 pub(super) fn live_networks(view: &View) -> BTreeMap<NetworkId, Arc<Network>> {
     let networks = view.networks().values().filter(|n| !n.pending_delete || !n.ipam.is_empty());
     networks.map(|n| (n.id.clone(), n.clone())).collect()

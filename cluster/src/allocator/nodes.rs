@@ -69,21 +69,21 @@ fn allocate_balancer_addresses(
         node.attachments.iter().filter(should_keep_attachment).cloned().collect();
     let attached_networks: BTreeSet<NetworkId> =
         attachments.iter().map(|attachment| attachment.network_id.clone()).collect();
-    let mut has_all_addresses = true;
+    let mut is_up_to_date = true;
     for network in needed_networks.into_iter().filter(|network| !attached_networks.contains(*network)) {
         match address_spaces.allocate_node_balancer_address(network, node) {
             Ok(address) => attachments.push(NodeAttachment { network_id: network.clone(), address }),
             Err(reason) => {
-                has_all_addresses = false;
+                is_up_to_date = false;
                 report_missing_address(view, node, network, &reason, decision);
             }
         }
     }
     if attachments != node.attachments {
         decision.push_action(update(Node { attachments, ..Node::clone(node) }));
-        has_all_addresses = false;
+        is_up_to_date = false;
     }
-    has_all_addresses
+    is_up_to_date
 }
 
 /// Sets the error of tasks that cannot start because their node has no address. The node normally writes their status,
@@ -108,12 +108,12 @@ fn networks_needed_by_node<'a>(
     let tasks = view
         .tasks_of_node(node)
         .filter(|t| (TaskState::Pending..=TaskState::Running).contains(&t.state()))
-        .flat_map(|t| t.networks.iter().map(|task_network| &task_network.network_id));
+        .flat_map(|t| t.networks.iter().map(|network| &network.network_id));
     let containers = view.attachments().values().filter(|a| a.node_id == *node).map(|a| &a.network_id);
     all_node_networks
         .iter()
         .chain(tasks)
         .chain(containers)
-        .filter(|task_network| !PREDEFINED_NETWORKS.contains(&task_network.as_str()))
+        .filter(|network| !PREDEFINED_NETWORKS.contains(&network.as_str()))
         .collect()
 }

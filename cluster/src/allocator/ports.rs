@@ -31,7 +31,7 @@ fn matching_allocated_ports(spec: &PortConfig, service: &Service) -> impl Iterat
 }
 
 impl<'a> PortAllocator<'a> {
-    /// Starts with the ports that `services` already hold, ignoring services that are being deleted.
+    /// Starts with the ports that `services` already hold. The caller leaves out services that are being deleted.
     pub(crate) fn new<'s>(view: &'a View, services: impl Iterator<Item = &'s Service>) -> Self {
         let mut ports = Self { owners: BTreeMap::new(), of_hosts: BTreeSet::new(), view };
         let proxy_ports = view.enabled_proxy().into_iter().flat_map(|proxy| proxy.ports());

@@ -32,7 +32,8 @@ pub(super) fn root_ca_from_key(root: RootKey) -> Result<RootCa, CaError> {
     Ok(RootCa { cert_pem, key_pem, cert_digest, join_tokens, rotation: None })
 }
 
-/// The CA that a user requests: with the supplied root, or a new one. If no key is supplied, an external CA holds it.
+/// Builds the CA that a user requests, from the supplied root or a new one. If a certificate is supplied without a key, an external CA
+/// holds the key.
 ///
 /// # Errors
 /// If the request does not hold exactly one root certificate with its key.

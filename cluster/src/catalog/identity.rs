@@ -140,8 +140,8 @@ fn succeed(identity: &mut DataIdentity, previous: &DataIdentity) {
 }
 
 fn inherit_ancestors(identity: &mut DataIdentity, snapshot: &Snapshot<'_>) {
-    for (chain_id, sequence) in snapshot.ancestors() {
-        advance(identity, OriginPosition { origin: chain_id.to_owned(), sequence, ..OriginPosition::default() });
+    for (origin_name, sequence) in snapshot.ancestors() {
+        advance(identity, OriginPosition { origin: origin_name.to_owned(), sequence, ..OriginPosition::default() });
     }
 }
 

@@ -20,22 +20,22 @@ pub fn select_for_removal(
     removal: &SnapshotRemoval,
 ) -> Result<Vec<CatalogEntry>, Error> {
     let (snapshot_sets, mut selected_snapshots) = (Sets::new(entries), Vec::new());
-    for snapshot_id_prefix in &removal.ids {
+    for snapshot_id in &removal.ids {
         let matching_entries = entries
             .iter()
-            .filter(|entry| snapshot_id_prefix.len() >= ID_CHARS_MIN && entry.id.starts_with(snapshot_id_prefix));
+            .filter(|entry| snapshot_id.len() >= ID_CHARS_MIN && entry.id.starts_with(snapshot_id));
         let entry = matching_entries.exactly_one().map_err(|_| {
             Error::not_found(format!(
-                "{snapshot_id_prefix:?} is not the ID of exactly one snapshot: see `skep backup ls`"
+                "{snapshot_id:?} is not the ID of exactly one snapshot: see `skep backup ls`"
             ))
         })?;
         selected_snapshots.extend(snapshot_sets.entries(&Snapshot::parse(entry)));
     }
     for snapshot in selected_snapshots.iter().copied().map(Snapshot::parse) {
-        let snapshot_id_prefix = &snapshot.entry.id;
+        let snapshot_id = &snapshot.entry.id;
         if writer.is_drill && !snapshot.is_drill() {
             return Err(Error::conflict(format!(
-                "this swarm is a drill: remove snapshot {snapshot_id_prefix:.8} from the original"
+                "this swarm is a drill: remove snapshot {snapshot_id:.8} from the original"
             )));
         }
         if !removal.force
@@ -43,7 +43,7 @@ pub fn select_for_removal(
                 .or_else(|| needed_reason(&snapshot, entries, &snapshot_sets, damaged_ids))
         {
             return Err(Error::conflict(format!(
-                "snapshot {snapshot_id_prefix:.8} {reason}, so nothing was removed: pass --force to remove it"
+                "snapshot {snapshot_id:.8} {reason}, so nothing was removed: pass --force to remove it"
             )));
         }
     }

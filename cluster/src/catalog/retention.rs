@@ -25,14 +25,14 @@ impl BackupRequest<'_> {
         let snapshot_sets = Sets::new(entries);
         let is_set_intact = |snapshot: &Snapshot<'_>| {
             snapshot_sets.missing_member(snapshot).is_none()
-                && snapshot_sets.entries(snapshot).iter().all(|set_entry| !damaged_ids.contains(&set_entry.id))
+                && snapshot_sets.entries(snapshot).iter().all(|member| !damaged_ids.contains(&member.id))
         };
         let mut expiry_candidates = Vec::new();
         for saved_snapshot in saved_entries.iter().map(Snapshot::parse) {
             let managed_snapshots = self.governed(entries, &saved_snapshot);
             let ids_to_retain = self.retained_ids(&managed_snapshots, is_set_intact)?;
             expiry_candidates.extend(
-                managed_snapshots.into_iter().filter(|set_entry| !ids_to_retain.contains(set_entry.entry.id.as_str())),
+                managed_snapshots.into_iter().filter(|member| !ids_to_retain.contains(member.entry.id.as_str())),
             );
         }
         let ids: BTreeSet<_> = expiry_candidates.iter().map(|snapshot| &snapshot.entry.id).collect();
@@ -91,7 +91,7 @@ impl BackupRequest<'_> {
             self.other_policies
                 .iter()
                 .chain([self.policy])
-                .map(|backup_policy| (policy_key(backup_policy), backup_policy)),
+                .map(|it| (policy_key(it), it)),
         );
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
         // A volume may be empty only because its disk is missing, so the last snapshot with content is always retained.
@@ -102,7 +102,7 @@ impl BackupRequest<'_> {
             let mut policy_snapshots = Vec::from_iter(
                 managed_snapshots
                     .iter()
-                    .filter(|backup_policy| backup_policy.value("policy") == key || is_orphan(backup_policy)),
+                    .filter(|it| it.value("policy") == key || is_orphan(it)),
             );
             // Apply the retention policy twice: to all backups, and then to the intact ones only. A damaged or incomplete backup is thus
             // retained for the usual time, but never causes an intact backup to be deleted.

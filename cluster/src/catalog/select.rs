@@ -150,8 +150,8 @@ impl<'a> Selector<'a> {
     }
 
     fn note_newer_backups(&mut self, origin_head: &Snapshot<'_>, other_snapshots: &[Snapshot<'_>]) {
-        let is_newer = |snapshot: &&Snapshot<'_>| {
-            snapshot.sequence() > origin_head.sequence() || snapshot.is_legacy() && snapshot.time() > origin_head.time()
+        let is_newer = |it: &&Snapshot<'_>| {
+            it.sequence() > origin_head.sequence() || it.is_legacy() && it.time() > origin_head.time()
         };
         self.notes.extend(other_snapshots.iter().rfind(is_newer).map(|newer_snapshot| {
             format!("another copy has a newer backup: pass --origin {} to take that one", newer_snapshot.origin())
@@ -159,7 +159,7 @@ impl<'a> Selector<'a> {
         let mut positions = self.query.current.iter().flat_map(|current_data| &current_data.positions);
         if self.query.host.is_empty()
             && positions
-                .any(|snapshot| snapshot.origin == origin_head.origin() && snapshot.sequence > origin_head.sequence())
+                .any(|it| it.origin == origin_head.origin() && it.sequence > origin_head.sequence())
         {
             self.notes.push("a newer backup of this data is no longer in the repository".to_owned());
         }
@@ -226,9 +226,9 @@ impl RestoreQuery<'_> {
         // and so prove nothing about the chosen snapshot.
         if let Some(chosen_snapshot) = earlier_snapshots.last()
             && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns())).any(
-                |other_time_ns| {
-                    is_clearly_later(other_time_ns, date_of(chosen_snapshot))
-                        && !is_clearly_later(other_time_ns, self.now_ns)
+                |other| {
+                    is_clearly_later(other, date_of(chosen_snapshot))
+                        && !is_clearly_later(other, self.now_ns)
                 },
             )
         {
@@ -241,7 +241,7 @@ impl RestoreQuery<'_> {
             Some(next_snapshot)
                 if later_snapshots
                     .iter()
-                    .any(|other_time_ns| is_clearly_later(date_of(next_snapshot), date_of(other_time_ns))) =>
+                    .any(|other| is_clearly_later(date_of(next_snapshot), date_of(other))) =>
             {
                 Err(self.wrong_date_error(next_snapshot, "but was saved before one with an earlier date"))
             }

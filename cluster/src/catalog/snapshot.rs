@@ -91,7 +91,7 @@ impl<'a> Snapshot<'a> {
         self.sequence == 0
     }
 
-    /// Whether it is a snapshot of the swarm's state.
+    /// Whether this is a snapshot of the swarm's state.
     pub fn is_swarm(&self) -> bool {
         self.has_tag("swarm")
     }
@@ -158,7 +158,7 @@ pub(super) fn snapshots_of<'a>(entries: &'a [CatalogEntry], volume: &str) -> Vec
     snapshots
 }
 
-/// The newest snapshot of each origin, which is one copy of the volume.
+/// The newest snapshot of each origin (chain of snapshots).
 pub(super) fn heads<'s, 'a>(snapshots: &'s [Snapshot<'a>]) -> BTreeMap<&'s str, &'s Snapshot<'a>> {
     let mut newest_by_origin = BTreeMap::new();
     newest_by_origin.extend(snapshots.iter().map(|snapshot| (snapshot.origin(), snapshot)));

@@ -145,11 +145,11 @@ pub(super) fn store_account(
         ..RouteAuthority::default()
     };
     let mut actions = vec![if authority.meta.is_some() { update(authority) } else { create(authority) }];
-    let bound_account = binding.map(|account_binding| BoundAccount {
+    let bound_account = binding.map(|entry| BoundAccount {
         account_url: account.url.clone(),
-        key_id: account_binding.key_id.clone(),
+        key_id: entry.key_id.clone(),
     });
-    actions.extend(bound_account.map(|account_binding| view.put_record(directory, account_binding)));
+    actions.extend(bound_account.map(|entry| view.put_record(directory, entry)));
     actions
 }
 

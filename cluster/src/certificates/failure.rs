@@ -28,7 +28,7 @@ const QUOTED_CHARS_MAX: usize = 300;
 pub(super) struct Failure {
     /// What failed and what to do; safe to print.
     pub message: String,
-    /// Whether the failure counts against the ACME server's rate limits or needs action by the operator.
+    /// Whether the ACME server refused the order or the operator has to act. Such a failure is retried after the longer `REFUSAL_DELAYS`.
     is_refusal: bool,
     retry_after: Duration,
     /// How long ACME work for all other hosts is paused.

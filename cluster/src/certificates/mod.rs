@@ -70,7 +70,7 @@ pub(crate) async fn run(
     stop.run_until_cancelled(certificate_driver.run()).await;
 }
 
-/// What proxies hold for a host: its certificate and its pending challenge.
+/// The proxy configuration entries for a host: its certificate and its pending challenge.
 pub(crate) fn entries(record: &RouteCertificate) -> Vec<Entry> {
     let to_certificate = |chain_pem: &str, key_pem: &str| {
         (!chain_pem.is_empty()).then(|| Certificate {

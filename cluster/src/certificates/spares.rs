@@ -1,4 +1,4 @@
-//! Spare certificates: those that a host has from other ACME directories than that of its served one.
+//! Spare certificates: a host's stored certificates that come from a different ACME directory than the one that it serves.
 //!
 //! Every transaction that changes a hostname's spare certificates also writes its `RouteCertificate`. The version check on that object
 //! therefore detects concurrent writes to the spare certificates too.

@@ -1,5 +1,5 @@
-//! Validates a service's container settings that go beyond Docker's service options, and conflicts among its networks.
-//! Every node would reject them; here they are rejected once, before anything is stored.
+//! Validates a service's container settings that go beyond Docker's service options, and detects conflicts among its networks. Every node
+//! would reject an invalid setting; here it is rejected once, before anything is stored.
 
 use std::net::Ipv4Addr;
 

@@ -50,10 +50,10 @@ impl ConvergenceTracker {
             // Emit a convergence event only if the service was waiting for tasks to run. A service update that affects no task, or only
             // removes an extra one, produces no such event.
             let start_and_end = self.0.remove(&id).zip(last_event_ns.get(&id)).filter(|_| was_converging);
-            if let (Some(service), Some((started_at, now))) =
+            if let (Some(service), Some((started_at, end_ns))) =
                 (service.filter(|it| !it.spec.mode.is_job()), start_and_end)
             {
-                events.push(converged_event(service, *now, now.saturating_sub(started_at).max(0)));
+                events.push(converged_event(service, *end_ns, end_ns.saturating_sub(started_at).max(0)));
             }
         }
         events.sort_by_key(|event| event.time_ns);

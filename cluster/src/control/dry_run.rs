@@ -53,8 +53,8 @@ impl ControlService {
         Ok(response)
     }
 
-    /// Applies one change in a dry run, and returns the resulting version if it is to a secret or config. This leaks nothing: a caller that
-    /// may dry-run the change may also apply it.
+    /// Applies one change in a dry run, and returns the resulting version if the change updates a secret or config. This leaks nothing: a
+    /// caller that may dry-run the change may also apply it.
     async fn dry_run_change(&self, proposed_change: Trial) -> Result<SetBlobVersionResponse, Error> {
         let result = match proposed_change.change {
             Some(Change::UpdateBlob(request)) => return self.update_blob(Request::new(request)).await,

@@ -210,9 +210,9 @@ impl ControlService {
                     }
                 }
                 Decision::Change(actions, call_response) => {
-                    let name = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
+                    let idempotency_key = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
                     let request_done = RequestDone {
-                        id: name,
+                        id: idempotency_key,
                         answer: idempotency::encode_response(&call_response),
                         ..RequestDone::default()
                     };

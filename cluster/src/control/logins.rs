@@ -23,8 +23,8 @@ struct Account {
     refused: bool,
 }
 
-/// Stores the registry credentials that came with a specification. `generate_id` is for a new object; `now_ns` is in nanoseconds
-/// since the epoch.
+/// Moves the registry credentials out of `spec`, and returns the store action that saves them if they have changed. `generate_id` supplies
+/// the ID of a new login; `now_ns` is in nanoseconds since the epoch.
 ///
 /// # Errors
 /// If the credentials cannot be read.
@@ -68,7 +68,7 @@ pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
     }
 }
 
-/// The credentials with a new password, unless it is unchanged.
+/// Returns `login` with `header` as its new credentials, or `None` if they are unchanged.
 fn with_new_credentials(mut login: Blob, header: &[u8], now_ns: i64) -> Option<Blob> {
     if login.version(login.version).is_some_and(|current_version| current_version.data == header) {
         return None;
@@ -103,8 +103,8 @@ pub(super) fn update_registry_password(
     Ok(logins.filter_map(|login| with_new_credentials(Blob::clone(login), header, now_ns)).map(update).collect())
 }
 
-/// Removes the credentials that are unused once `changed_service` is applied: by any service or release, and by any task that
-/// still has an earlier spec.
+/// Returns store actions that remove the registry credentials that are unused once `changed_service` is applied. Credentials are in use if
+/// a service, a release, or a task that still has an earlier spec refers to them.
 pub(super) fn remove_unused_credentials<'a>(
     view: &'a View,
     changed_service: Option<&'a Service>,

@@ -30,17 +30,17 @@ impl ControlService {
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
     pub(super) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
-        let requested_subnets = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
+        let requested = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
         let find_conflict = |view: &View| {
             let deleting_networks = view.networks().values().filter(|network| network.pending_delete);
-            let mut occupied_subnets = subnet::subnets_with_network_names(
+            let mut occupied = subnet::subnets_with_network_names(
                 deleting_networks.map(|network| (network.ipam.as_slice(), network.name())),
             )
             .into_iter();
-            let overlapping_subnet = occupied_subnets.find(|(occupied_subnets, _)| {
-                requested_subnets
+            let overlapping_subnet = occupied.find(|(occupied, _)| {
+                requested
                     .iter()
-                    .any(|(requested_subnets, _)| subnet::subnets_overlap(occupied_subnets, requested_subnets))
+                    .any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
             });
             let conflict_message =
                 overlapping_subnet.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));

@@ -126,14 +126,14 @@ impl ControlService {
         if self.check_demotion(&self.store.view(), node).is_ok() {
             return;
         }
-        let is_promoted = |other_node: &Node| {
+        let awaits_promotion = |other_node: &Node| {
             let is_pending_manager =
                 other_node.spec.desired_role == NodeRole::Manager && other_node.manager_status.is_none();
             is_pending_manager && other_node.status.state == NodeState::Ready
         };
         let mut view_rx = self.store.watch();
         let all_voters_ready =
-            view_rx.wait_for(|view| !view.nodes().values().any(|other_node| is_promoted(other_node)));
+            view_rx.wait_for(|view| !view.nodes().values().any(|other_node| awaits_promotion(other_node)));
         // Ignore a timeout. The demotion check that follows does not count newly promoted managers that have not become Raft voters by
         // then.
         let _ = self.env.clock.timeout(self.timing.request_timeout(), all_voters_ready).await;

@@ -34,7 +34,7 @@ impl ControlService {
         let secret_or_config = self.new_blob(request.into_inner())?;
         let plan_creation =
             |view: &View| Ok((create_unique_blob(view, &secret_or_config)?, secret_or_config.id.to_string()));
-        // If the request is a retry, the returned ID is that of the first attempt, not `blob.id`.
+        // If the request is a retry, the returned ID is that of the first attempt, not `secret_or_config.id`.
         Ok(CreateBlobResponse { id: self.commit_named_secret_change(secret_or_config.name(), plan_creation).await? })
     }
 
@@ -103,12 +103,12 @@ pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::St
 /// Converts a secret or config to its API form, either without data or with only the current version's data.
 fn to_redacted_proto(secret_or_config: &Blob, with_data: bool) -> api::Blob {
     let mut secret_or_config = secret_or_config.clone();
-    for version_to_redact in secret_or_config
+    for version in secret_or_config
         .versions
         .iter_mut()
-        .filter(|version_to_redact| !with_data || version_to_redact.number != secret_or_config.version)
+        .filter(|version| !with_data || version.number != secret_or_config.version)
     {
-        version_to_redact.data = Bytes::new();
+        version.data = Bytes::new();
     }
     secret_or_config.into()
 }
@@ -127,8 +127,8 @@ pub(super) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -
         [] => check_not_needed(view, &format!("{kind} '{name}'"), |spec| {
             blob_references(&spec.task.container).any(|(_, reference)| reference.blob_id == *secret_or_config.id)
         }),
-        [user] => {
-            Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {user}: {removal_hint}")))
+        [service_name] => {
+            Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {service_name}: {removal_hint}")))
         }
         service_names => Err(Error::in_use(format!(
             "{kind} '{name}' is in use by the following services: {}: {removal_hint}",

@@ -324,8 +324,8 @@ pub(super) fn check_spec_is_current(stored_service: &Service, version: u64) -> R
     // Accept any service version since the spec last changed: later writes by the swarm's reconcilers leave the spec as the client read it.
     // The `min` handles a service that an older skep version copied into a new Raft log. Its `spec_version` comes from the old log and
     // exceeds all current versions.
-    let read_since = stored_service.spec_version.min(stored_service.meta.version)..=stored_service.meta.version;
-    if !read_since.contains(&version) {
+    let accepted_versions = stored_service.spec_version.min(stored_service.meta.version)..=stored_service.meta.version;
+    if !accepted_versions.contains(&version) {
         return Err(out_of_sequence_error(&format!("service {}", stored_service.name())));
     }
     Ok(())
@@ -393,9 +393,9 @@ fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error
         Ok(service) => Ok(service.id.to_string()),
         // In SERVICE.SLOT, the number is not the prefix of a task ID.
         Err(_) if reference.split_once('.').is_some_and(|(_, slot)| slot.parse::<u64>().is_ok()) => resolve_slot(),
-        Err(no_service) => match refs::resolve_task(view, reference) {
+        Err(service_error) => match refs::resolve_task(view, reference) {
             Ok(task) => Ok(task.id.to_string()),
-            Err(_) if no_service.kind() != ErrorKind::NotFound => Err(no_service),
+            Err(_) if service_error.kind() != ErrorKind::NotFound => Err(service_error),
             Err(_) => resolve_slot(),
         },
     }

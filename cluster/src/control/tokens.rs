@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::model::{Cluster, LimitedToken};
 use crate::store::{View, update};
 
-/// The number of join tokens is capped because they are stored in the cluster object, which every settings change rewrites.
+/// The maximum number of expiring or limited-use join tokens. They are stored in the cluster object, which every settings change rewrites.
 const TOKENS_MAX: usize = 500;
 
 impl ControlService {

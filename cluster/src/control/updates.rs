@@ -14,7 +14,7 @@ use crate::model::{
 };
 use crate::store::{AdmissionState, View};
 
-/// The service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
+/// Returns the service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
 pub(super) fn with_new_spec(view: &View, stored_service: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
     let has_failed = view.has_failed_update(stored_service, now_ns);
     let mut service = Service { spec: new_spec, spec_version: view.version() + 1, ..stored_service.clone() };
@@ -75,15 +75,15 @@ fn starts_new_update(view: &View, stored_service: &Service, updated_service: &Se
     if stored_service.phase() == Phase::Idle {
         return requires_replacement(&stored_service.spec, &updated_service.spec);
     }
-    let mut placed_alike = updated_service.spec.clone();
-    placed_alike.task.placement.clone_from(&stored_service.spec.task.placement);
+    let mut spec_with_old_placement = updated_service.spec.clone();
+    spec_with_old_placement.task.placement.clone_from(&stored_service.spec.task.placement);
     let becomes_outdated = |task: &Task| {
         task.is_desired_to_run()
             && !view.is_task_outdated(stored_service, task)
             && view.is_task_outdated(updated_service, task)
     };
-    requires_replacement(&stored_service.spec, &placed_alike)
-        || placed_alike != updated_service.spec
+    requires_replacement(&stored_service.spec, &spec_with_old_placement)
+        || spec_with_old_placement != updated_service.spec
             && view.tasks_of_service(&stored_service.id).any(|task| becomes_outdated(task))
 }
 

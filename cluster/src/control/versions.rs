@@ -191,7 +191,7 @@ fn reapply_version(view: &View, secret_or_config: Blob, excluded_services: &[Str
 fn activate_version(
     view: &View,
     mut secret_or_config: Blob,
-    is_new_version: bool,
+    is_version_change: bool,
     excluded_services: &[String],
     now_ns: i64,
 ) -> VersionChange {
@@ -202,7 +202,7 @@ fn activate_version(
         BTreeSet::from_iter(view.blobs().get(&secret_or_config.id).map(|stored_object| stored_object.version));
     for stored_service in view.services().values().filter(|service| !service.pending_delete) {
         let mut new_spec = stored_service.spec.clone();
-        let mut needs_service_update = is_new_version
+        let mut needs_service_update = is_version_change
             && secret_or_config.on_change == RESTART
             && tracks_current_version(&new_spec.task.container, &secret_or_config.id);
         new_spec.task.force_update += u64::from(needs_service_update);
@@ -214,7 +214,7 @@ fn activate_version(
         let is_excluded = excluded_services.iter().any(|id| id == stored_service.id.as_str())
             || crate::one_off::is_one_off(&stored_service.spec.annotations);
         if !needs_service_update || is_excluded {
-            if is_new_version && !is_excluded && reports_template_errors(view, stored_service, &secret_or_config) {
+            if is_version_change && !is_excluded && reports_template_errors(view, stored_service, &secret_or_config) {
                 response.service_ids.push(stored_service.id.to_string());
             }
             needed_versions.extend(versions_in_use(view, stored_service, &secret_or_config.id));

@@ -93,12 +93,12 @@ impl SentAssignments {
         for sent_and_desired in self
             .node_assignments
             .iter()
-            .merge_join_by(&desired_assignments, |(previously_sent, _), (key, _)| previously_sent.cmp(key))
+            .merge_join_by(&desired_assignments, |(sent, _), (key, _)| sent.cmp(key))
         {
             match sent_and_desired {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
-                EitherOrBoth::Both((_, previously_sent), (_, desired_assignment))
-                    if previously_sent.has_same_content(desired_assignment) => {}
+                EitherOrBoth::Both((_, sent), (_, desired_assignment))
+                    if sent.has_same_content(desired_assignment) => {}
                 EitherOrBoth::Both(_, (_, desired_assignment)) | EitherOrBoth::Right((_, desired_assignment)) => {
                     upserts.push(Change::Put(desired_assignment.clone()));
                 }
@@ -136,7 +136,7 @@ impl SentAssignments {
         Some(AssignmentUpdate { batch, shared: shared_changes })
     }
 
-    /// Leaves out secrets and configs that would make the message too large: their tasks wait for them anyway.
+    /// Defers to a later update the secrets and configs that would make the message too large. Their tasks wait until they arrive.
     fn defer_excess_secrets(&mut self, desired_assignments: &mut Assignments) {
         let mut total_bytes = 0;
         let original_count = desired_assignments.len();

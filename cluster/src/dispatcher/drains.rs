@@ -1,10 +1,9 @@
 //! Connection draining: determines when a stopping task receives no new connections. Each node acknowledges the
 //! assignment sets it has applied, and the task's node is notified once all affected nodes have.
 //!
-//! ```text
-//! the task is to stop → its networks' tables say so → every node that carries them changes its load balancing
-//! its node: may I?     ← answered when they have                                      ← each: applied
-//! ```
+//! 1. The task is marked as stopping in the store, which changes the tables of its networks.
+//! 2. Each node on those networks updates its load balancer, and acknowledges with the `Applied` call.
+//! 3. The leader answers the `Drained` call of the task's node once all those nodes have acknowledged, or the wait has timed out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -81,7 +81,7 @@ impl EntriesBuilder<'_> {
         self.all.insert(assignment.key(), assignment);
     }
 
-    /// Skips an endpoint whose node has no usable address: it never registered, or its address is of another kind.
+    /// Adds an endpoint, unless its node has no usable data path address, as when the node never registered.
     fn add_endpoint(&mut self, endpoint: NetworkEndpoint) {
         if let Some((node_addr, _)) = node_reachability(self.view, &endpoint.node_id) {
             let node_addr = node_addr.to_owned();

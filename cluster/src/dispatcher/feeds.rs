@@ -208,8 +208,8 @@ pub(super) async fn send_assignments(
                 let message = message(&mut sent_assignments, &tables, &node_id, &session);
                 (sent_assignments, message)
             });
-            let Some((initial_state, message)) = full_update.await else { return };
-            sent_assignments = initial_state;
+            let Some((updated_assignments, message)) = full_update.await else { return };
+            sent_assignments = updated_assignments;
             message
         } else {
             message(&mut sent_assignments, &tables, &node_id, &session)

@@ -1,7 +1,7 @@
 //! The dispatcher is the leader's side of the worker protocol: sessions, heartbeats, sending assignments and receiving
 //! task statuses.
 //!
-//! One [`Dispatcher`] for each time that this manager leads; its streams end when it stops leading. **A node gets and
+//! A new [`Dispatcher`] is created each time this manager becomes leader; its streams end when the manager stops leading. **A node gets and
 //! reports its own tasks only:** the caller is identified by its certificate ([`Caller`]).
 
 pub(crate) mod assignments;
@@ -60,8 +60,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Status message of each node when most nodes miss their heartbeats at once.
 const MASS_FAILURE_MESSAGE: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
-/// Status message of a manager whose agent has announced a restart. It is stored for the next leader, since the one
-/// that stops may be this leader.
+/// Status message of a manager whose agent has announced a restart. It is stored for the next leader, because the restarting manager may be
+/// the current leader.
 const AGENT_RESTART_MESSAGE: &str = "its agent stops to start again";
 /// The number of messages queued for a node. A slow node blocks only its own stream.
 const STREAM_DEPTH: usize = 4;
@@ -98,7 +98,7 @@ struct Shared {
 }
 
 impl Dispatcher {
-    /// A dispatcher over `store`, for as long as this manager leads (until `stop_token`).
+    /// Creates a dispatcher over `store`. It runs until `stop_token` is cancelled, when this manager stops leading.
     pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -192,8 +192,8 @@ impl Shared {
         view.nodes().values().find(has_same_address).cloned()
     }
 
-    /// A new leader does not know which nodes are alive, so each has to register again. Returns the nodes whose agents
-    /// are restarting.
+    /// Marks the ready nodes as unknown until they register again, because a new leader does not know which nodes are alive. Returns the
+    /// nodes whose agents are restarting.
     async fn require_nodes_to_reregister(&self) -> Vec<NodeId> {
         let view = self.store.view();
         let restarting_nodes = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
@@ -243,7 +243,7 @@ impl Shared {
         }
     }
 
-    /// Marks the nodes whose heartbeats have timed out. Returns the next deadline.
+    /// Marks the nodes whose heartbeats have timed out as down or unknown. Returns the next deadline.
     async fn expire_silent_nodes(&self) -> Option<Instant> {
         let manager_count = self.store.view().nodes().values().filter(|node| node.manager_status.is_some()).count();
         let expired_nodes = self.sessions.expire_timed_out_nodes(self.heartbeat_period(), manager_count > 2);

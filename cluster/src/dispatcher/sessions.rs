@@ -292,20 +292,20 @@ impl Sessions {
     /// Records a heartbeat, which may announce that the agent is restarting. Returns the node's session.
     ///
     /// # Errors
-    /// If the session is not the node's: it has to register again.
+    /// If `session` is not the ID of the node's session: the node has to register again.
     pub(super) fn record_node_heartbeat(
         &self,
         node: &NodeId,
-        session_id: &str,
+        session: &str,
         is_restarting: bool,
         heartbeat_period: Duration,
     ) -> Result<Session, Status> {
         self.with_entries(|nodes| {
             let entry = nodes.get_mut(node).ok_or_else(invalid_session_error)?;
-            let session_id = entry.session.clone().filter(|s| s.id == session_id).ok_or_else(invalid_session_error)?;
+            let session = entry.session.clone().filter(|s| s.id == session).ok_or_else(invalid_session_error)?;
             entry.record_heartbeat(self.now(), heartbeat_period);
             entry.returns = is_restarting;
-            Ok(session_id)
+            Ok(session)
         })
     }
 
@@ -347,8 +347,8 @@ impl Sessions {
         });
     }
 
-    /// Must be called every second. A longer gap means that this process stalled, not the nodes, so all their timeouts
-    /// restart.
+    /// Extends the nodes' timeouts after a stall of this process. It must be called every second; a longer gap between calls means that
+    /// this process stalled, not the nodes.
     pub(super) fn compensate_for_process_stall(&self) {
         let now = self.now();
         let last_tick = std::mem::replace(&mut *self.turned.lock().unwrap_or_else(PoisonError::into_inner), now);

@@ -5,15 +5,15 @@
 //! simulated swarm can therefore call it exactly as the real leader does:
 //!
 //! ```text
-//! let mut directory = Directory::new(view);            when this manager begins to lead
-//! let affected = directory.advance_to_view(newer);     after commits: the nodes to notify
-//! let tables = directory.tables();                     a snapshot that all nodes share
-//! let parcel = sent.advance(&tables, node_id);         for each of them that is in session: what it is sent, if anything
+//! let mut directory = Directory::new(view);                    when this manager becomes leader
+//! let affected = directory.advance_to_view(newer);             after commits: the nodes to notify
+//! let tables = directory.tables();                             a snapshot that all nodes share
+//! let update = sent.compute_next_update(&tables, node_id);     for each affected node with a session: its next message, if any
 //! ```
 //!
 //! **Invariant:** `Directory::advance_to_view` takes time proportional to the number of changes, not to the size of the swarm state. A node
 //! is notified only of changes to its tasks, their secrets and configs, and its networks. The record of what a node was sent
-//! ([`Sent`](super::assignments::Sent)) shares all unchanged entries with the current tables.
+//! (`SentAssignments`) shares all unchanged entries with the current tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -30,8 +30,8 @@ use crate::model::{
 };
 use crate::store::{ChangeLog, ChangedObjects, View};
 
-/// Minimum length of a table's change log. It also holds as many changes as the table has entries: beyond that, a full
-/// comparison is as fast.
+/// The minimum capacity of a table's change log. A larger table logs as many changes as it has entries: beyond that, a full comparison is
+/// as fast.
 const RECENT_MIN: usize = 1 << 12;
 
 /// A versioned map of entries that the leader sends to several nodes. It holds either the endpoints and services of one network, or the
@@ -362,7 +362,7 @@ impl Directory {
         }
         let manager_status_of =
             |view: &View, id: &NodeId| view.nodes().get(id).and_then(|node| node.manager_status.clone());
-        let other_managers = changed_objects
+        let managers_changed = changed_objects
             .nodes
             .iter()
             .any(|id| manager_status_of(&previous_view, id) != manager_status_of(&view, id));
@@ -384,7 +384,7 @@ impl Directory {
         include_tasks_of_rerouted_services(&previous_view, &view, &mut changed_objects);
         nodes.extend(self.update_proxy_table(&changed_objects));
         nodes.extend(attached_nodes(&self.tables.update_tables(&previous_view, &changed_objects)));
-        if changed_objects.cluster || other_managers || paths_changed {
+        if changed_objects.cluster || managers_changed || paths_changed {
             let settings = ClusterSettings::new(&view);
             if *self.tables.common != settings {
                 self.tables.common = Arc::new(settings);

@@ -90,7 +90,7 @@ fn node_needs_image(view: &View, node: &str, image: &str) -> bool {
         .any(|task| task.is_desired_to_run() && container_image_digests(&task.spec.container).any(|it| it == image))
 }
 
-/// If there are more images than can be tracked, sorts first those that services use or would roll back to.
+/// If the report has more images than can be tracked, sorts it so that the images that services use, or may roll back to, come first.
 fn sort_used_images_first(view: &View, mut report: TellImagesRequest) -> TellImagesRequest {
     if report.images.len().max(report.tagged.len()) > IMAGES_MAX {
         let specs = view.services().values().flat_map(|service| service.previous_spec.iter().chain([&service.spec]));
@@ -109,10 +109,10 @@ fn reachable_node_address(node: &Node) -> Option<&str> {
 }
 
 /// Whether two nodes select the same variant of a multi-platform image, as far as is known.
-fn have_same_platform(first_node: &Node, second_node: &Node) -> bool {
-    let (Some(first_node), Some(second_node)) = (first_node.platform(), second_node.platform()) else { return true };
-    first_node.os.eq_ignore_ascii_case(&second_node.os)
-        && normalize_architecture(&first_node.architecture) == normalize_architecture(&second_node.architecture)
+fn have_same_platform(first: &Node, second: &Node) -> bool {
+    let (Some(first), Some(second)) = (first.platform(), second.platform()) else { return true };
+    first.os.eq_ignore_ascii_case(&second.os)
+        && normalize_architecture(&first.architecture) == normalize_architecture(&second.architecture)
 }
 
 /// The node's host name, or its ID if it has reported none.

@@ -146,7 +146,7 @@ impl ImageExchange {
         }
     }
 
-    /// Whether the leader accepted the report, or does not support reports.
+    /// Sends the image report to the leader. Returns true if the leader accepted it, or does not support reports.
     async fn report_images(&self, request: TellImagesRequest) -> bool {
         let send_report =
             async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
@@ -252,7 +252,7 @@ impl Shared {
     async fn request_image_sources(&self, image: &str) -> Vec<ImageSource> {
         let request = SeekImageRequest { image: image.to_owned(), ..SeekImageRequest::default() };
         let response = async { self.call_with_timeout(self.connect_to_leader().await?.seek(request)).await }.await;
-        // The leader now assumes that this node no longer has the image.
+        // After this request, the leader assumes that this node does not have the image, so send the full report again.
         *self.lock_last_image_report() = None;
         response.map(|response| response.sources).unwrap_or_else(|status| {
             tracing::debug!(

@@ -1,7 +1,7 @@
 //! Peer-to-peer image distribution: a node that needs an image asks other nodes before the registry.
 //!
 //! ```text
-//! node ──tell, seek──► leader: who has which image, and who is getting it (locations)
+//! node ──tell, seek──► leader: which nodes have or are fetching each image (locations)
 //!   └──────fetch─────► node: manifests, configurations, layers, by their digests
 //! ```
 //!

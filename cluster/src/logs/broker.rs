@@ -64,7 +64,7 @@ pub(super) struct Shared {
 }
 
 impl LogBroker {
-    /// A broker over `store`, for as long as this manager leads (until `stop_token`).
+    /// Creates a broker over `store`. It runs until `stop_token` is cancelled, when this manager stops leading.
     pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -146,7 +146,7 @@ impl LogBroker {
         self.shared.node_display_name(node)
     }
 
-    /// Cancelled when this manager no longer leads.
+    /// The token that is cancelled when this manager stops leading.
     pub(super) fn stop_token(&self) -> CancellationToken {
         self.shared.stop.clone()
     }

@@ -283,7 +283,7 @@ impl Reader {
                 by_node.entry(node.clone()).or_default().push(task_id.clone());
             }
         }
-        // One search at a time on each node.
+        // Run only one search for removed tasks at a time on each node.
         by_node.retain(|node, _| {
             self.open.values().all(|subscription| subscription.node != *node || subscription.removed.is_empty())
         });

@@ -1,4 +1,4 @@
-//! Whose logs a client reads.
+//! The service, task or stack whose logs a client reads.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Tunnels: bytes between a client at a manager and the container of a task, on whichever node it runs.
 //!
-//! A node has no open port, so the leader sends it a request on its subscription stream and the node calls back. From
-//! then on each side's request stream is the other's response stream. Nothing is buffered here: flow control windows
-//! provide backpressure.
+//! The leader does not connect to the node. It sends a request on the node's subscription stream, and the node calls back. From then on
+//! each side's request stream is the other's response stream. Nothing is buffered here: flow control windows provide backpressure.
 
 use std::time::Duration;
 
@@ -86,11 +85,11 @@ impl LogBroker {
             () = leadership_token.cancelled() => Err(unavailable_error(LEADER_CHANGED.to_owned())),
             () = request_tx.closed() => Err(unreachable_error()),
             callback_rx = callback_rx => match callback_rx {
-                Ok(answers) => {
+                Ok(node_messages) => {
                     // The node's stream error never gives a reason.
                     let interrupted_error = unavailable_error(format!("node {name} broke off"));
                     let map_stream_error = move |_: Status| Status::from(interrupted_error.clone());
-                    Ok(stream_until_leadership_lost(answers.map_err(map_stream_error).boxed(), leadership_token.clone()))
+                    Ok(stream_until_leadership_lost(node_messages.map_err(map_stream_error).boxed(), leadership_token.clone()))
                 }
                 Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
             },

@@ -174,8 +174,8 @@ impl Node {
     /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
     /// mesh.
     pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
-        let mut listening_ports = self.network_report.iter().flat_map(|report| &report.listened);
-        listening_ports.any(|listening_ports| (listening_ports.protocol(), listening_ports.port) == (protocol, port))
+        let mut listened = self.network_report.iter().flat_map(|report| &report.listened);
+        listened.any(|listened| (listened.protocol(), listened.port) == (protocol, port))
     }
 
     /// Whether the node has failed to set up an assigned network.

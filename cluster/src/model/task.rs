@@ -244,7 +244,8 @@ pub struct Task {
     /// Describes the dependency that the task waits for; empty once the dependency is met. The task is not set to RUNNING until then.
     pub waits_for: String,
     /// A message that explains why this task must wait: the task that it replaces may still be running. The task is not set to RUNNING
-    /// until the message is empty. If this task is already running, the message instead explains why it is still on a drained node.
+    /// until the message is empty. If this task is already running, the message instead explains why it is still on a drained node, or why
+    /// its update is deferred.
     pub waits_out: String,
     /// If `--single` (at most one running task per replica slot) was enabled after this task was assigned to a node, the version of the
     /// service spec that enabled it. 0 if the task had the option from the start.

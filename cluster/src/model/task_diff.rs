@@ -178,11 +178,11 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
     spec.restart = desired.restart;
     // The node reads the drain time when it stops the task.
     spec.stop_drain_ns = desired.stop_drain_ns;
-    let containers = [
+    let reference_lists = [
         (&mut spec.container.secrets, &desired.container.secrets),
         (&mut spec.container.configs, &desired.container.configs),
     ];
-    for (current, desired) in containers {
+    for (current, desired) in reference_lists {
         current.iter_mut().zip(desired).for_each(|(current, desired)| update_secret_version(current, desired));
     }
     // An unreachable node still follows its previous assignment.

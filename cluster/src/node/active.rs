@@ -182,8 +182,8 @@ impl ActiveNode {
         Some(format!("This manager does not work: {reason}"))
     }
 
-    /// The message for users while this node's manager is down or blocked on its disk, if its worker uses another
-    /// manager.
+    /// Why this node's manager is down or blocked on its disk, as a message for users. `None` if the manager works, or if this node's
+    /// worker is not using another manager.
     pub(super) fn manager_fallback_reason(&self) -> Option<String> {
         let manager = self.manager.borrow().clone();
         let reason = match manager {
@@ -207,8 +207,8 @@ impl ActiveNode {
     pub(super) fn swarm_info(&self) -> InfoResponse {
         let node_state = self.state().clone();
         let manager = self.manager.borrow().clone();
-        let certificate = self.certificate_error().unwrap_or_default();
-        let errors = [certificate, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
+        let certificate_error = self.certificate_error().unwrap_or_default();
+        let errors = [certificate_error, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
         let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
         let is_raft_member = manager
             .as_ref()

@@ -1,4 +1,4 @@
-//! Detects whether the host still has the addresses at which other nodes reach this one, and which it has instead.
+//! Detects whether the host still has the addresses at which other nodes reach this node, and which addresses have replaced them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -45,8 +45,8 @@ pub(super) fn detect_address_change(state: &State) -> AddressChange {
     let route_probe_addr =
         other_managers.filter_map(|manager| manager.addr.parse().ok()).next().unwrap_or(ROUTE_PROBE_ADDR);
     let outbound_ip = address_towards(route_probe_addr).ok();
-    let to_world = address_towards(ROUTE_PROBE_ADDR).ok();
-    compare_with_host_addresses(state, is_local_address, outbound_ip, to_world)
+    let default_route_ip = address_towards(ROUTE_PROBE_ADDR).ok();
+    compare_with_host_addresses(state, is_local_address, outbound_ip, default_route_ip)
 }
 
 /// Whether the host has this address. Only `EADDRNOTAVAIL` from `bind` counts as absent.
@@ -127,7 +127,7 @@ fn compare_with_host_addresses(
             AddressChange::Seen(local_flags, other_addresses)
         };
     }
-    // Without an outbound route, the host has no address yet, as opposed to a new one.
+    // A host without an outbound route has no address yet, so there is no new address to switch to.
     let Some(outbound_ip) = outbound_ip.filter(|ip| !ip.is_unspecified() && is_local(*ip)) else {
         return AddressChange::Same;
     };

@@ -135,8 +135,7 @@ impl Keys {
     /// Encrypts the keys with another unlock key, or with none. If they were in plaintext before, the other files must
     /// be re-encrypted: a fresh key is added, and [`DiskKey::has_older_keys`] holds until [`Keys::drop_older_keys`].
     ///
-    /// Rewrites the key file for a new autolock setting. After a crash at any step, the unlock key that opens the key file also opens the
-    /// keys of `snapshots`.
+    /// After a crash at any step, the unlock key that opens the key file also opens the keys of `snapshots`.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -226,8 +225,8 @@ impl Keys {
     }
 }
 
-/// The autolock version is authenticated, so write access to the file is not enough to pass off an old key as a newer
-/// one.
+/// The associated data for encrypting the key file. It authenticates the autolock version, so that write access to the file is not enough
+/// to pass off an old key as a newer one.
 fn associated_data(version: u64) -> Vec<u8> {
     format!("keys {version}").into_bytes()
 }

@@ -230,19 +230,19 @@ impl Inner {
         let message = self.read_body(body, REQUEST_BYTES_MAX).await?;
         let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
         if !call.passed_on {
-            let name = HeaderValue::try_from(self.rng.id()).map_err(|error| Status::internal(error.to_string()))?;
-            parts.headers.insert(REQUEST_METADATA, name);
+            let request_id = HeaderValue::try_from(self.rng.id()).map_err(|error| Status::internal(error.to_string()))?;
+            parts.headers.insert(REQUEST_METADATA, request_id);
         }
         // Once a leader may have applied the request, no later error may claim that nothing was changed.
         let mut may_have_executed = false;
         loop {
-            let leader_result = self
+            let leader = self
                 .wait_for_leader(call.passed_on, deadline)
                 .await
                 .map_err(|status| clear_safe_to_resend_marker(status, may_have_executed))?;
             let body = Body::new(Full::new(message.clone()));
             let mut tried_addr = None;
-            let attempt_result = match leader_result {
+            let attempt_result = match leader {
                 // The request may since have been retried under another leader, and handled there.
                 Leader::Here(_) if self.is_from_other_term(&parts.headers) => {
                     return Err(missing_leader_error().mark_safe_to_resend().into());
@@ -268,7 +268,7 @@ impl Inner {
             let may_retry = !call.passed_on && self.clock.instant() < deadline;
             match attempt_result {
                 Ok(response) if may_retry && response.headers().contains_key(UNTOUCHED_METADATA) => {}
-                // Treated as a lost response: the next leader finds the outcome by the request ID.
+                // Treat a no-quorum response like a lost response and retry: the next leader finds the outcome by the request ID.
                 Ok(response)
                     if may_retry
                         && is_no_quorum_response(response.headers())

@@ -77,8 +77,8 @@ async fn sync_autolock(
         return Ok(());
     }
     let was_locked = keys.is_autolock_enabled();
-    let (writer, files) = (raft.clone(), deps.files.clone());
-    let reencrypt_result = run_blocking(move || reencrypt_node_files(&writer, &files, desired)).await;
+    let (raft_node, files) = (raft.clone(), deps.files.clone());
+    let reencrypt_result = run_blocking(move || reencrypt_node_files(&raft_node, &files, desired)).await;
     reencrypt_result.map_err(|error| NodeError::refused(skep_common::ErrorKind::Internal, error.to_string()))??;
     tracing::info!(
         locked = keys.is_autolock_enabled(),

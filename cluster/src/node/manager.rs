@@ -420,7 +420,7 @@ async fn run_leadership_loop(
     stop_token: CancellationToken,
 ) {
     let mut leadership = raft.leadership();
-    let port = Arc::new(ReachabilityMonitor::new(raft.clone()));
+    let reachability_monitor = Arc::new(ReachabilityMonitor::new(raft.clone()));
     loop {
         let mut previous_leader = None;
         let has_won = |current_leadership: &Leadership| {
@@ -449,7 +449,7 @@ async fn run_leadership_loop(
         routes.send_replace(Some(start_reconcilers(
             &raft,
             &deps,
-            &port,
+            &reachability_monitor,
             previous_leader,
             &monitors,
             &tasks,
@@ -535,10 +535,10 @@ fn placement_hints(image_broker: &Broker, dispatcher: &Dispatcher) -> HintSource
     })
 }
 
-fn port_reachability_check(port: Arc<ReachabilityMonitor>) -> UnreachabilityCheck {
+fn port_reachability_check(reachability_monitor: Arc<ReachabilityMonitor>) -> UnreachabilityCheck {
     Box::new(move || {
-        let port = port.clone();
-        async move { port.check_leader_reachability().await }.boxed()
+        let reachability_monitor = reachability_monitor.clone();
+        async move { reachability_monitor.check_leader_reachability().await }.boxed()
     })
 }
 
@@ -563,7 +563,7 @@ async fn find_unreachable_previous_leader(
 fn start_reconcilers(
     raft: &Arc<RaftNode>,
     deps: &ManagerDeps,
-    port: &Arc<ReachabilityMonitor>,
+    reachability_monitor: &Arc<ReachabilityMonitor>,
     previous_leader: Option<Member>,
     monitors: &watch::Sender<Option<Monitor>>,
     tasks: &TaskGroup,
@@ -572,7 +572,7 @@ fn start_reconcilers(
     let store: Arc<dyn Store> = raft.clone();
     let clone_env = || deps.env.clone();
     let dispatcher = Dispatcher::new(store.clone(), deps.timing, clone_env(), stop_token.clone())
-        .with_unreachability_check(port_reachability_check(port.clone()));
+        .with_unreachability_check(port_reachability_check(reachability_monitor.clone()));
     let log_broker = LogBroker::new(store.clone(), clone_env(), stop_token.clone());
     let problem_monitor =
         Monitor::new(store.clone(), clone_env(), deps.timing, dispatcher.node_reports()).with_raft(raft.clone());
@@ -634,9 +634,9 @@ fn start_reconcilers(
         async move { raft.run_schema_version_upgrade(&stop_token).await }
     });
     tasks.spawn("reachability monitor", {
-        let (port, stop_token) = (port.clone(), stop_token.clone());
+        let (reachability_monitor, stop_token) = (reachability_monitor.clone(), stop_token.clone());
         async move {
-            stop_token.run_until_cancelled(port.run_periodic_checks()).await;
+            stop_token.run_until_cancelled(reachability_monitor.run_periodic_checks()).await;
         }
     });
     tasks.spawn("control API", control_service.clone().resolve_proposals_until_stopped());

@@ -63,8 +63,8 @@ pub(super) async fn restore_swarm_from_backup(
         .chain(abort_saved_releases(&view, now_ns))
         .collect();
     let join_transaction = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
-    let joined_view = view.apply_transaction(&join_transaction, view.version() + 1);
-    joined_view.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
+    let apply_result = view.apply_transaction(&join_transaction, view.version() + 1);
+    apply_result.map_err(|error| NodeError::refused(ErrorKind::Internal, error.to_string()))?;
     let (key, chain_pem) =
         ca::self_issue_certificate(&view, &id, &config.external_ca_client(None), env.clock.now()).await?;
     let root = view.cluster().and_then(|cluster| cluster.root_ca.clone()).unwrap_or_default();

@@ -175,7 +175,7 @@ async fn request_first_certificate(
     Ok((root, issued_certificate))
 }
 
-/// A node without a configured address uses the one from which it reaches the manager.
+/// Fills in unset advertise and data path addresses with the source address from which this node reaches the manager.
 fn fill_default_addresses(mut addresses: Addresses, manager_addr: &str) -> Result<Addresses, NodeError> {
     let is_unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
     if addresses.advertise.is_empty() || is_unspecified(&addresses.advertise) {

@@ -43,8 +43,8 @@ impl ActiveNode {
         register_gauge(registry, term_metric, leadership.term);
         let leader_metric = ("skep_raft_leader", "Whether this manager leads");
         register_gauge(registry, leader_metric, u64::from(leadership.leading));
-        let log = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
-        register_gauge(registry, log, raft.log_bytes() as u64);
+        let log_metric = ("skep_raft_log_bytes", "Size of the log that this manager keeps beside its last snapshot");
+        register_gauge(registry, log_metric, raft.log_bytes() as u64);
         // Only the leader reports the swarm-wide metrics, so that a sum over all agents counts them once.
         if leadership.leading {
             register_swarm_metrics(&raft.view(), registry);

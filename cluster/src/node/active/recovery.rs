@@ -24,7 +24,8 @@ impl ActiveNode {
     /// in `request`, or its previous ones where none are given.
     ///
     /// # Errors
-    /// If the node is not a manager, never received the state, or cannot start with it. The node is then unchanged.
+    /// If the node is not a manager, never received the state, or cannot start with it. The node is unchanged unless its Raft log has
+    /// already been reset.
     pub(in crate::node) async fn force_new_cluster(&self, request: &InitRequest) -> Result<InitResponse, NodeError> {
         if self.role() != NodeRole::Manager {
             return Err(NodeError::refused(

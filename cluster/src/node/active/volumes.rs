@@ -63,8 +63,8 @@ impl NodeVolumes for ActiveNode {
             async move {
                 let mut step_future = step_future?;
                 let result = clock.timeout(PROGRESS_INTERVAL, &mut step_future).await.ok();
-                let unfinished_work = result.is_none().then_some(step_future);
-                Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), unfinished_work))
+                let unfinished_step = result.is_none().then_some(step_future);
+                Some((Ok(VolumeStepEvent { bytes: progress.load(Ordering::Relaxed), result }), unfinished_step))
             }
         });
         Ok(Response::new(events.take_until(self.stop.clone().cancelled_owned()).boxed()))
