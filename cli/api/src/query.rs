@@ -37,7 +37,7 @@ impl Flag {
     }
 }
 
-/// The parameters of a request; a name that is given several times is read by [`QueryPairs`].
+/// The query parameters of a request. Use [`QueryPairs`] for a parameter that may be repeated.
 pub(crate) struct Query<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {

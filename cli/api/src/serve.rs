@@ -157,14 +157,14 @@ pub async fn serve_pages(
 async fn run_server(
     router: Router,
     dialect: HttpDialect,
-    listen_spec: Vec<Listening>,
+    listening: Vec<Listening>,
     options: &ServeOptions,
     run_root: &Path,
     shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let mut listeners = Vec::new();
-    for listen_spec in listen_spec {
-        let socket = ListeningSocket::open(listen_spec, options, run_root).await?;
+    for listening in listening {
+        let socket = ListeningSocket::open(listening, options, run_root).await?;
         listeners.push(LimitedListener { socket, permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)) });
     }
     let server = Server {
@@ -174,7 +174,7 @@ async fn run_server(
         stopping: CancellationToken::new(),
         conversations: TaskTracker::new(),
     };
-    let mut activity_counts_rx = server.present.subscribe();
+    let mut activity = server.present.subscribe();
     let mut shutdown_signal = pin!(shutdown_signal);
     loop {
         let (stop_accepting, mut accept_tasks) = (CancellationToken::new(), JoinSet::new());
@@ -189,7 +189,7 @@ async fn run_server(
         stop_accepting.cancel();
         listeners = accept_tasks.join_all().await;
         // After an idle timeout, check the activity again, because a client may have connected just before accepting stopped.
-        if stop_requested || *activity_counts_rx.borrow() == ActivityCounts::default() {
+        if stop_requested || *activity.borrow() == ActivityCounts::default() {
             break;
         }
     }
@@ -198,7 +198,7 @@ async fn run_server(
     // Connections that do not finish in time are dropped with the runtime.
     tokio::time::timeout(
         SHUTDOWN_GRACE,
-        activity_counts_rx.wait_for(|activity_counts_rx| activity_counts_rx.active == 0),
+        activity.wait_for(|activity| activity.active == 0),
     )
     .await
     .ok();

@@ -86,7 +86,7 @@ impl Drop for ActivityGuard {
     }
 }
 
-/// Runs a request's short blocking work. The server does not exit before it ends, even if the client disconnects.
+/// Runs a request's short blocking work. The server does not shut down as idle before the work ends, even if the client disconnects.
 pub(crate) async fn run_for_request<T: Send + 'static, E: Into<Failure> + Send + 'static>(
     work: impl FnOnce() -> std::result::Result<T, E> + Send + 'static,
 ) -> Result<T> {

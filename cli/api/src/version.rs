@@ -70,9 +70,9 @@ pub(crate) fn strip_version_prefix(mut request: Request) -> Result<Request> {
             "client version {version} is too new. Maximum supported API version is {newest_version}"
         ));
     }
-    let query_suffix = request.uri().query().map(|query_suffix| format!("?{query_suffix}")).unwrap_or_default();
+    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     let address: PathAndQuery =
-        format!("/{unversioned_path}{query_suffix}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
+        format!("/{unversioned_path}{query}").parse().map_err(|_| Failure::bad_request("invalid address"))?;
     *request.uri_mut() = Uri::from(address);
     request.extensions_mut().insert(version);
     Ok(request)

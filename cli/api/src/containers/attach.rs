@@ -104,8 +104,8 @@ async fn serve_websocket(socket: WebSocket, prepared_attach: PreparedAttach, ver
     websocket_sink.close().await.ok();
 }
 
-/// Wraps output in a websocket message: binary, or text before API 1.28. For text, `utf8_buffer` holds a UTF-8 character split across
-/// chunks.
+/// Wraps output in a websocket message: binary, or text before API 1.28. For text, `utf8_buffer` holds the first bytes of a UTF-8 character
+/// that is split across chunks.
 fn to_websocket_message(output: Bytes, utf8_buffer: &mut Vec<u8>, version: Version) -> Message {
     if version >= Version(28) {
         return Message::Binary(output);
@@ -171,8 +171,8 @@ impl PreparedAttach {
     }
 }
 
-/// Streams the process's output until it exits or the client detaches. If the container has yet to start, the stream
-/// begins with its first byte.
+/// Streams the process's output until it exits or the client detaches. If the container has yet to start, the stream waits for the start
+/// and misses no output.
 fn stream_attached_output(
     attachment: Attachment,
     forwarder: StdinForwarder,

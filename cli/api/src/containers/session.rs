@@ -92,7 +92,7 @@ impl StdinForwarder {
     }
 }
 
-/// Frames process output for the client. The exit event yields nothing; it ends the connection.
+/// Frames process output for the client. The exit event yields no frame, because the end of the connection reports it.
 pub(super) fn frame_output(output: Result<Output, Error>, framing: Framing) -> Option<io::Result<Bytes>> {
     match output {
         Ok(Output::Stdout(bytes)) => Some(Ok(framing.encode_frame(Channel::Stdout, &bytes))),

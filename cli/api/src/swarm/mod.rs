@@ -1,7 +1,7 @@
 //! Swarm routes: `/swarm`, `/nodes`, `/services`, `/tasks`, `/secrets` and `/configs`.
 //!
-//! An update names the object version that the client read (optimistic locking). Clients recognize Docker's "update out
-//! of sequence", which has a server error status.
+//! An update names the object version that the client read (optimistic locking). A stale version fails with Docker's "update out of
+//! sequence" message and a server error status, which clients recognize.
 
 mod cluster;
 mod compat;

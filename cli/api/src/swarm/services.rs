@@ -112,7 +112,8 @@ async fn create_service(
     Ok((StatusCode::CREATED, Json(created_service)))
 }
 
-/// Ansible refers to `host` by its local network ID, which the swarm does not know.
+/// Replaces the local IDs of built-in networks with their names. Ansible refers to `host` by its local network ID, which the swarm does not
+/// know.
 async fn replace_builtin_network_ids(node: &Node, spec: &mut ServiceSpec) {
     for networks in [&mut spec.task_template.networks, &mut spec.networks] {
         for attachment in networks.as_deref_mut().unwrap_or_default() {

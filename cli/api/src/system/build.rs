@@ -52,7 +52,7 @@ pub(super) async fn handle_build_request(
     request.logins = Some(registry_config_to_auth_file(header));
     request.runtime = Some(node.program.path.clone());
     let (output_reader, output_writer) = io::pipe().map_err(Error::Pipe)?;
-    let (client_alive_pipe, client_guard) = io::pipe().map_err(Error::Pipe)?;
+    let (cancel_pipe, client_guard) = io::pipe().map_err(Error::Pipe)?;
     let (sender, progress_lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
     let (result_sender, build_request) = (sender.clone(), request.clone());
     let build_future = async move {
@@ -61,7 +61,7 @@ pub(super) async fn handle_build_request(
         let build_result = transfer::read_body_blocking(body, move |archive| {
             // Spawn the output forwarder only now, so that a request waiting for an archive transfer permit holds no thread.
             let output_forwarder = spawn_blocking(move || forward_build_output(output_reader, &sender));
-            let build_result = run_buildah_build(&node.engine, &request, archive, (output_writer, client_alive_pipe));
+            let build_result = run_buildah_build(&node.engine, &request, archive, (output_writer, cancel_pipe));
             // All build output is sent before the result.
             match (build_result, Handle::current().block_on(output_forwarder)) {
                 (Err(error), Ok(Some(step_error))) => Err(Error::new(error.kind(), step_error)),

@@ -35,10 +35,10 @@ pub(super) async fn stream_events(
     let parse_time = |text: &str| (!text.is_empty()).then(|| parse_time_arg(text, now)).transpose();
     let (since, until) = (parse_time(&params.since)?, parse_time(&params.until)?);
     let request = ReadEvents { since, until, filters: parse_filters(params.filters.as_deref())? };
-    let event_source = node.engine.events(request).await?;
+    let events = node.engine.events(request).await?;
     let default_format = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
     let json_format = JsonStreamFormat::from_accept_header(&headers).unwrap_or(default_format);
-    let messages = event_source.try_filter_map(|event_source| future::ready(Ok(to_event_message(event_source))));
+    let messages = events.try_filter_map(|events| future::ready(Ok(to_event_message(events))));
     let messages = messages.map_ok(move |event| json_format.encode_record(&event)).inspect_err(|error| {
         tracing::warn!(%error, "a client's events end");
     });

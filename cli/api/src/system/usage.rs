@@ -64,7 +64,8 @@ fn totals_field_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Object types (images, volumes and so on) that the client did not request are `null` instead of an empty list.
+/// Returns the disk usage in the form used before API 1.52. Object types that the client did not request are `null` instead of an empty
+/// list.
 fn legacy_usage_fields(usage: &DiskUsage, object_kinds: &[Kind]) -> Value {
     let mut fields = to_json_value(usage);
     for object_kind in Kind::ALL.into_iter().filter(|object_kind| !object_kinds.contains(object_kind)) {
