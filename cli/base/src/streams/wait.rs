@@ -29,8 +29,8 @@ pub async fn wait(
     condition: WaitCondition,
 ) -> Result<impl Future<Output = Result<i32>> + Send + use<>> {
     let mut wait_state = match observe_container_state(&runtime, container.clone(), condition).await {
-        // The container may already have been removed on exit, because clients call wait only after reading its last output. Look up its
-        // exit code in the event journal.
+        // The container may already have been removed on exit, because some clients call wait only after reading its last output. Look up
+        // its exit code in the event journal.
         Err(error) if error.kind() == ErrorKind::NotFound && condition != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
             run_blocking(move || {
