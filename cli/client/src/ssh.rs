@@ -76,7 +76,7 @@ impl Ssh {
         })
     }
 
-    /// Lets ssh log out, after the connection was closed.
+    /// Waits briefly for ssh to log out, and kills it otherwise. Call this after closing the connection.
     pub(crate) fn wait(mut self) {
         wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok();
     }

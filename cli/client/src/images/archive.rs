@@ -1,7 +1,7 @@
 //! Sends the missing parts of an image from the output of `docker save` or `skep save`.
 //!
-//! A file that is named by a diff ID is sent or skipped as it passes. Other files (the format of Docker before 25, and
-//! compressed layers) are identified only by the `manifest.json` at the end, so they wait in an unlinked temporary file.
+//! A file that is named by a diff ID is sent or skipped as soon as it is read. Other files (the format of Docker before 25, and compressed
+//! layers) are identified only by the `manifest.json` at the end, so they are stored in an unlinked temporary file until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -61,22 +61,22 @@ pub(super) fn plan_builds<'a>(
             choose_platform(service, build, node_platforms).map_err(|error| build_error(error.to_string()))?;
         let flags = build_flags(project, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
-        let is_same_build = |other_build: &PlannedBuild<'_>| {
-            other_build.flags == flags
-                && other_build.context == context
-                && other_build.inline_dockerfile == inline_dockerfile
+        let is_same_build = |other: &PlannedBuild<'_>| {
+            other.flags == flags
+                && other.context == context
+                && other.inline_dockerfile == inline_dockerfile
         };
-        if let Some(other_build) = builds
+        if let Some(other) = builds
             .iter()
-            .filter(|other_build| !is_same_build(other_build))
-            .find_map(|other_build| other_build.names.get(&name))
+            .filter(|other| !is_same_build(other))
+            .find_map(|other| other.names.get(&name))
         {
             return Err(build_error(format!(
                 "{name} is built differently for {}: use two image names",
-                other_build.join(", ")
+                other.join(", ")
             )));
         }
-        match builds.iter_mut().find(|other_build| is_same_build(other_build)) {
+        match builds.iter_mut().find(|other| is_same_build(other)) {
             Some(same_build) => same_build.names.entry(name).or_default().push(key.to_owned()),
             None => {
                 let services_by_image = [(name, vec![key.to_owned()])].into();

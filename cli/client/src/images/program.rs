@@ -1,4 +1,4 @@
-//! Runs the builder's commands so that they end with the connection.
+//! Runs the image builder's commands, and stops them when the connection to the manager ends.
 
 use std::process::{Child, ChildStdout, Command};
 use std::sync::{Mutex, MutexGuard, PoisonError};

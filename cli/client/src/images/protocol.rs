@@ -94,7 +94,8 @@ pub(super) fn send_content(stream: &mut impl Write, mut content: impl Read) -> i
 #[derive(Debug)]
 pub struct ContentReader<R> {
     stream: R,
-    /// The number of bytes left to read in the current chunk. `None` once the payload has ended or a read has failed.
+    /// The number of bytes left to read in the current chunk. `None` once the content has ended, was aborted, or a chunk length could not
+    /// be read.
     remaining: Option<u64>,
     received: u64,
 }

@@ -1,4 +1,4 @@
-//! Many streams over one connection, with flow control and heartbeats.
+//! Multiplexes many streams over one connection, with flow control and heartbeats.
 //!
 //! A frame has a kind (one byte), a stream ID and a number (four bytes each). A sender may have at most [`WINDOW`] unread bytes
 //! in a stream, so the thread that reads the connection never waits for a consumer. Only the manager opens streams.

@@ -20,7 +20,7 @@ impl Stream {
         Self(Arc::new(Handle { connection, id: stream_id }))
     }
 
-    /// Ends the writing direction.
+    /// Shuts down the write half of the stream. The peer then reads EOF.
     pub fn finish(&self) {
         self.0.connection.lock().send(FINISH, self.0.id, 0, &[]);
     }
