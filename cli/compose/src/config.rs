@@ -54,8 +54,8 @@ impl Config {
         Ok(config)
     }
 
-    /// For `stack config`. Deploying the document under any name has the same effect as deploying the files under that name.
-    /// If the files cannot be loaded without the name, the document is for the Compose project's name, with a warning.
+    /// Builds the document for `stack config`. Deploying the document under any name has the same effect as deploying the files under that
+    /// name. If the files cannot be loaded without the name, the document is for the Compose project's name, with a warning.
     ///
     /// # Errors
     /// Same errors as [`load`](crate::load()).
@@ -241,12 +241,12 @@ fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<W
 /// service is not deployed.
 fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> Result<()> {
     for (key, service) in &project.inactive {
-        let mut affinities = project.services.values().flat_map(|active_service| {
-            active_service.extensions.affinity.iter().chain(&active_service.extensions.anti_affinity)
+        let mut affinities = project.services.values().flat_map(|item| {
+            item.extensions.affinity.iter().chain(&item.extensions.anti_affinity)
         });
         let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
-        if affinities.any(|active_service| active_service.service == *key)
-            || volumes.any(|active_service| !active_service.extensions.backup.is_empty())
+        if affinities.any(|item| item.service == *key)
+            || volumes.any(|item| !item.extensions.backup.is_empty())
         {
             let mut service_json = output::entry_to_json(service, project.service_source(key))?;
             output::escape_dollars(&mut service_json);

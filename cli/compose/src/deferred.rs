@@ -139,7 +139,7 @@ fn to_json(node: &Node, typed_json: &Json) -> Result<Json> {
     })
 }
 
-/// Warns of the paths that start with a variable, which could not be made absolute.
+/// Warns about paths that start with a variable, because they cannot be made absolute.
 pub(crate) fn warn_of_unresolved_paths(node: &Node, key: &str, warnings: &mut Vec<Warning>) {
     let path = match key {
         "volumes" if node.text_at_key("type") == "bind" => Some(node.text_at_key("source")),

@@ -9,7 +9,7 @@ use crate::{Environment, text};
 
 const INVALID_LINE: &str = "the line is not in NAME=VALUE format";
 
-/// The text without its byte order mark. A file with CR line endings is refused, because it would be read as one variable.
+/// Returns the text without its byte order mark. A file with CR line endings is refused, because it would be read as one variable.
 fn content<'a>(file: &str, text: &'a str) -> Result<&'a str> {
     if !text.contains('\n') && text.trim_end().contains('\r') {
         let first_line = Place { file: Arc::from(file), line: 1 };

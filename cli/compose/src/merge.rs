@@ -22,7 +22,7 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         return Ok(base);
     }
     let (position, merge_mark) = (overlay.position, base.mark);
-    let merged_value = match (base.value, overlay.value) {
+    let value = match (base.value, overlay.value) {
         (Value::Null, overlay) => overlay,
         (Value::Map(base), Value::Map(overlay)) if log_drivers_differ(path, &base, &overlay) => Value::Map(overlay),
         (Value::Map(base), Value::Map(overlay)) => Value::Map(merge_maps(base, overlay, path)?),
@@ -43,13 +43,13 @@ pub(crate) fn merge_with_override(base: Node, overlay: Node, path: &[&str]) -> R
         }
         (Value::Text(_), Value::Text(overlay)) => Value::Text(overlay),
         (base, overlay) => {
-            let describe_type = |merged_value| Node::new(&position, merged_value).describe_value_type();
+            let describe_type = |value| Node::new(&position, value).describe_value_type();
             let message =
                 format!("cannot override {}: {} with {}", path.join("."), describe_type(base), describe_type(overlay));
             return Err(Error::at(&position, message));
         }
     };
-    Ok(Node { value: merged_value, position, mark: merge_mark, origin: overlay.origin })
+    Ok(Node { value, position, mark: merge_mark, origin: overlay.origin })
 }
 
 fn merge_maps(mut base: Map, overlay: Map, path: &[&str]) -> Result<Map> {
@@ -114,7 +114,7 @@ pub(crate) fn finalize_merged_tree(node: &mut Node, path: &[&str]) {
 
 type DedupKeyFn = fn(&Node) -> String;
 
-/// A later item replaces an earlier one with the same key, at the earlier position.
+/// Removes duplicate items. A later item replaces an earlier one with the same key, at the earlier position.
 fn dedup_by_key(items: Vec<Node>, dedup_key: DedupKeyFn) -> Vec<Node> {
     let (mut unique_items, mut index_by_key) = (Vec::<Node>::new(), BTreeMap::new());
     for item in items {

@@ -450,7 +450,7 @@ pub struct ImageMount {
     pub subpath: Option<String>,
 }
 
-/// A network; `name` is what the engine calls it.
+/// A top-level network. `name` is its name in the engine, as opposed to its key in the Compose file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Network {
@@ -483,7 +483,7 @@ pub struct Pool {
     pub aux_addresses: Texts,
 }
 
-/// A volume; `name` is what the engine calls it.
+/// A top-level volume. `name` is its name in the engine, as opposed to its key in the Compose file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Volume {
@@ -496,7 +496,7 @@ pub struct Volume {
     pub extensions: VolumeExtensions,
 }
 
-/// A secret or a config; `name` is what the engine calls it.
+/// A top-level secret or config. `name` is its name in the engine, as opposed to its key in the Compose file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Blob {

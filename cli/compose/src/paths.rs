@@ -17,10 +17,10 @@ pub(crate) struct PathBase {
 impl PathBase {
     /// Makes a file path absolute.
     pub(crate) fn to_absolute_path(&self, path: &str) -> PathBuf {
-        let home_expansion =
+        let home =
             path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).zip(self.home.as_ref());
-        normalize_path(&match home_expansion {
-            Some((rest, home_expansion)) => home_expansion.join(rest.trim_start_matches('/')),
+        normalize_path(&match home {
+            Some((rest, home)) => home.join(rest.trim_start_matches('/')),
             None => self.directory.join(path),
         })
     }

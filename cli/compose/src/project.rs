@@ -51,7 +51,7 @@ pub struct Project {
 /// The source of a secret's or config's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// The secret or config already exists.
+    /// The secret or config is `external`: it must already exist, and the project supplies no content.
     External,
     /// A local file.
     File(PathBuf),
@@ -321,7 +321,7 @@ impl Project {
         Ok(())
     }
 
-    /// An unnamed resource is called `PROJECT_KEY`, or just `KEY` if it is external.
+    /// Names each unnamed resource `PROJECT_KEY`, or just `KEY` if it is external.
     fn assign_default_resource_names(&mut self) {
         let project = &self.name;
         let assign_name = |key: &String, name: &mut String, is_external: bool| {

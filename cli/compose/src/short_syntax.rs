@@ -58,12 +58,12 @@ pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
 /// Pairs of published port and container port.
 fn pair_host_and_container_ports(
     published_port: &str,
-    container_port_spec: &str,
+    target: &str,
     invalid_error: impl Fn(&str) -> Error,
 ) -> Result<Vec<(String, String)>> {
     let (target_first, target_last) =
-        parse_range(container_port_spec).filter(|(target_first, _)| *target_first > 0).ok_or_else(|| {
-            invalid_error(&format!("{container_port_spec:?} is neither a port of the container nor a range of them"))
+        parse_range(target).filter(|(target_first, _)| *target_first > 0).ok_or_else(|| {
+            invalid_error(&format!("{target:?} is neither a port of the container nor a range of them"))
         })?;
     let host_range = match published_port {
         "" => None,
@@ -77,14 +77,14 @@ fn pair_host_and_container_ports(
     }) {
         return Err(invalid_error("the host and container port ranges differ in length"));
     }
-    let pair_for_target = |container_port_spec: u16| {
+    let pair_for_target = |target: u16| {
         let published_port = match host_range {
             Some((host_first, _)) if target_first != target_last => {
-                (host_first + (container_port_spec - target_first)).to_string()
+                (host_first + (target - target_first)).to_string()
             }
             _ => published_port.to_owned(),
         };
-        (published_port, container_port_spec.to_string())
+        (published_port, target.to_string())
     };
     Ok((target_first..=target_last).map(pair_for_target).collect())
 }
@@ -162,14 +162,14 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
 /// Expands `SOURCE[:TARGET[:PERMISSIONS]]`, or a Container Device Interface (CDI) device name, to the long syntax.
 pub(crate) fn expand_device(position: &Place, text: &str) -> Node {
     let mut parts = text.splitn(3, ':');
-    let host_path = parts.next().unwrap_or_default();
-    let (target, permissions) = (parts.next().unwrap_or(host_path), parts.next().unwrap_or_default());
+    let source = parts.next().unwrap_or_default();
+    let (target, permissions) = (parts.next().unwrap_or(source), parts.next().unwrap_or_default());
     let (target, permissions) = match is_device_permissions(target) {
         // As in Docker's client, the second field of a device mapping holds the permissions if it is not a path.
-        true => (host_path, target),
+        true => (source, target),
         false => (target, permissions),
     };
-    Node::string_map(position, [("source", host_path), ("target", target), ("permissions", permissions)])
+    Node::string_map(position, [("source", source), ("target", target), ("permissions", permissions)])
 }
 
 fn is_device_permissions(text: &str) -> bool {

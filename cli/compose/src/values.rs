@@ -57,7 +57,7 @@ amounts! {
     FileMode: |text| parse_file_mode(text).ok_or_else(|| format!("{text:?} is not an octal mode")),
 }
 
-/// Go's durations, which in Compose may begin with weeks and days: `1w2d3h`.
+/// Parses a Go duration. In Compose, it may begin with weeks and days: `1w2d3h`.
 fn parse_duration_nanos(text: &str) -> Result<i64, String> {
     let (mut total_nanos, mut remaining_text) = (0_i64, text);
     for (unit, hours) in [('w', 7 * 24), ('d', 24)] {

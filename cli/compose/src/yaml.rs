@@ -41,7 +41,8 @@ pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> 
     })
 }
 
-/// Inserts what YAML 1.2 requires and Go's parser does not: a blank before a comment, quotes around a lone `-` in brackets.
+/// Repairs syntax that Go's parser accepts and YAML 1.2 does not: inserts a space before a comment, or quotes around a lone `-` in
+/// brackets.
 fn repair_syntax(text: &str, parser_error: &str, line: usize, column: usize) -> Option<String> {
     let line_start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
     let (before_error, from_error) = text.split_at(line_start + text[line_start..].char_indices().nth(column)?.0);
@@ -112,7 +113,7 @@ struct YamlReader<'a> {
 }
 
 impl<'a> YamlReader<'a> {
-    /// Empty documents, as after a final `---`, are left out.
+    /// Reads all documents of the file. Empty documents, such as the one after a final `---`, are left out.
     fn read_documents(&mut self) -> Result<Vec<Node>> {
         let mut documents = Vec::new();
         loop {

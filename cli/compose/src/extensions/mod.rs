@@ -1,7 +1,7 @@
 //! The model of `x-skep`: settings of a swarm that the Compose specification has no keys for.
 //!
-//! The serde name of each struct is [`KEY`], by which the deserializer knows to refuse every unknown key, even `x-…`.
-//! A test compares this model with docs/reference/x-skep.schema.json.
+//! The serde name of each struct is [`KEY`], which tells the deserializer to refuse every unknown key, even `x-…`. A test compares this
+//! model with `docs/reference/x-skep.schema.json`.
 
 pub(crate) mod route;
 pub(crate) mod spelling;

@@ -1,4 +1,4 @@
-//! Validates where `x-skep` is, its keys, and the values that its model keeps as plain text and numbers.
+//! Validates the placement of `x-skep`, its keys, and the values that its model stores as plain text and numbers.
 
 use skep_common::signal;
 use skep_common::suggest::closest_match;
