@@ -58,15 +58,15 @@ impl Certificate {
         let name_list = subject_names.join(", ");
         let certified_key = rcgen::generate_simple_self_signed(subject_names)
             .map_err(|source| CertificateError::Make(name_list, source))?;
-        let fingerprint_bytes = digest(&SHA256, certified_key.cert.der());
-        let fingerprint_bytes: Vec<String> =
-            fingerprint_bytes.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
+        let fingerprint = digest(&SHA256, certified_key.cert.der());
+        let fingerprint: Vec<String> =
+            fingerprint.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
         let identity = Identity {
             origin: "the dashboard's own certificate".into(),
             certificate: certified_key.cert.pem().into_bytes(),
             key: certified_key.signing_key.serialize_pem().into_bytes(),
         };
-        Ok(Self { identity, fingerprint: Some(fingerprint_bytes.join(":")) })
+        Ok(Self { identity, fingerprint: Some(fingerprint.join(":")) })
     }
 }
 

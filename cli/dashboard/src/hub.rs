@@ -26,7 +26,7 @@ use crate::volumes::poll_operations;
 
 /// How long changes are batched before they are sent to pages.
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Updates queued for a slow page. A page that lags behind gets a full snapshot again.
+/// The number of updates queued for a slow page. A page that lags further behind gets a full snapshot again.
 const BROADCAST_CAPACITY: usize = 32;
 /// How long the watch continues after the last page closes, because usually that page is only being reloaded.
 const LINGER: Duration = Duration::from_secs(5);

@@ -23,7 +23,7 @@ const TAIL: u64 = 500;
 const LINES_MAX: usize = 500;
 /// Maximum number of lines that a search returns.
 const MATCHES_MAX: usize = 5000;
-/// Longer lines are truncated.
+/// The maximum length of a log line in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
 /// The query parameters of a logs request. Without `grep`, `since` and `until`, the logs are followed.

@@ -40,7 +40,8 @@ pub(crate) async fn open_task_shell(
     })
 }
 
-/// Browsers hide a failed websocket handshake's response from the page, so errors are sent over the websocket instead.
+/// Runs the shell and reports how it ended. Errors are sent over the websocket, because browsers hide the response to a failed handshake
+/// from the page.
 async fn serve_shell_websocket(socket: WebSocket, engine: Engine, task: String, window_size: WindowSize) {
     let (mut websocket_sink, incoming_messages) = socket.split();
     let final_message =

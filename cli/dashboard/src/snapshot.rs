@@ -103,9 +103,9 @@ impl<T: Line> Table<T> {
     /// The changed rows. The IDs of removed rows are appended to `all_removed_ids`.
     fn pending_changes(&self, all_removed_ids: &mut Vec<String>) -> Vec<&T> {
         let (changed_ids, removed_ids): (Vec<&String>, _) =
-            self.untold.iter().partition(|changed_id| self.lines.contains_key(*changed_id));
+            self.untold.iter().partition(|id| self.lines.contains_key(*id));
         all_removed_ids.extend(removed_ids.into_iter().cloned());
-        changed_ids.into_iter().filter_map(|changed_id| self.lines.get(changed_id)).collect()
+        changed_ids.into_iter().filter_map(|id| self.lines.get(id)).collect()
     }
 }
 
