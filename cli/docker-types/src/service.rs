@@ -441,7 +441,8 @@ pub struct Hook {
     pub privileged: bool,
 }
 
-/// A secret or config that is mounted in tasks as a file; the fields that are set determine which.
+/// A task's reference to a secret or config. `secret_id` and `secret_name` are set for a secret, `config_id` and `config_name` for a
+/// config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FileReference {
