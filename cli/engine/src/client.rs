@@ -14,7 +14,8 @@ impl Swarm {
         &self.engine
     }
 
-    /// Registries whose credential check timed out, so that a stack waits once per registry, not once per service.
+    /// Locks the set of registries whose credential check timed out. With this set, a stack deploy waits once per registry, not once per
+    /// service.
     pub(crate) fn lock_timed_out_registries(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.silent_registries.lock().unwrap_or_else(PoisonError::into_inner)
     }

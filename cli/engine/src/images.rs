@@ -209,7 +209,7 @@ impl Engine {
         }
     }
 
-    /// Whether the image is local and was last checked against its registry more than `max_age` ago.
+    /// Whether the image is local and has not been checked against its registry within `max_age`.
     ///
     /// # Errors
     /// The images cannot be read.
@@ -312,18 +312,18 @@ impl Engine {
             |id: &ImageId| has_no_filters || all_images.iter().any(|image| image.id == *id && matches_filters(image));
         let image_sizes: Vec<(String, u64)> =
             all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
-        let prune_report =
+        let removed =
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
-        log_removal_events(&runtime, &all_images, &prune_report);
-        let reclaimed_size = |prune_report: &Removed| match prune_report {
+        log_removal_events(&runtime, &all_images, &removed);
+        let reclaimed_size = |removed: &Removed| match removed {
             Removed::Deleted(id) => {
                 image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, reclaimed_size)| *reclaimed_size)
             }
             Removed::Untagged(_) => None,
         };
-        let space_reclaimed = prune_report.iter().filter_map(reclaimed_size).sum();
+        let space_reclaimed = removed.iter().filter_map(reclaimed_size).sum();
         runtime.journal().pruned(Subject::Image, space_reclaimed);
-        Ok(PrunedImages { images_deleted: prune_report.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
+        Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
 }
 

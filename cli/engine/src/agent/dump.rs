@@ -23,7 +23,8 @@ pub(super) const SIGNAL_FILE: &str = "dump.json";
 pub(super) const HANG_FILE: &str = "hang.json";
 
 impl Engine {
-    /// Describes the agent for a bug report, without secrets. The agent may hang or be stopped. The fields may change.
+    /// Describes the agent for a bug report, without secrets. It also works if the agent hangs or is stopped. The fields may change between
+    /// releases.
     ///
     /// # Errors
     /// [`crate::ErrorKind::Forbidden`] for non-root callers.
@@ -59,10 +60,10 @@ impl Engine {
 }
 
 fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
-    let read_proc_lines = |path: &str, names: &[&str]| -> Vec<String> {
+    let proc_lines = |path: &str, names: &[&str]| -> Vec<String> {
         let text = read_proc(path);
-        let read_proc_lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
-        read_proc_lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+        let proc_lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+        proc_lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     };
     json!({
         "version": crate::VERSION,
@@ -72,7 +73,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
             "boot_time": skep_common::procfs::boot_seconds(),
             "uptime_seconds": uptime_seconds(),
             "load": read_proc("loadavg"),
-            "memory": read_proc_lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
+            "memory": proc_lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
         },
         "agent": report.map(|report| json!({
             "version": report.version,
@@ -81,7 +82,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
         })),
         "process": pid.map(|pid| json!({
             "pid": pid,
-            "status": read_proc_lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
+            "status": proc_lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
             "open_files": fs::read_dir(format!("/proc/{pid}/fd")).ok().map(Iterator::count),
             "waits_for_locks_of": list_lock_holders(pid),
             "threads": list_threads(pid),

@@ -1,4 +1,4 @@
-//! What the kernel shows of the agent's process. None of it needs the agent's help, and none of it reads its memory.
+//! Reads the state of the agent's process from `/proc`. This needs no help from the agent, and never reads its memory.
 
 use std::fs;
 

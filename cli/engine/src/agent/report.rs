@@ -1,4 +1,4 @@
-//! The agent's report on itself, and the socket on which its watchdog thread serves it, also while everything else hangs.
+//! The agent's report on itself, and the socket on which its watchdog thread serves the report, even while the rest of the agent hangs.
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;

@@ -71,7 +71,7 @@ fn is_tool_label(label: &str, _: bool) -> bool {
     label.starts_with(TOOL_LABEL_PREFIX) || label == super::INSTANCE_HASH
 }
 
-/// Whether two maps differ, ignoring the keys for which `is_ignored(key, is_requested)` holds.
+/// Whether two maps differ, ignoring the keys for which `is_key_ignored(key, is_requested)` holds.
 fn maps_differ(
     desired_map: Option<&Texts>,
     existing_map: Option<&Texts>,
@@ -102,7 +102,7 @@ fn ipam_differs(desired: &Ipam, existing: &Ipam) -> bool {
         })
 }
 
-/// An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
+/// Whether an existing subnet satisfies the requested one. An unspecified address, as in `0.0.0.0/24`, requests any subnet of that size.
 fn subnet_matches(requested_subnet: &str, existing_subnet: &str) -> bool {
     match (requested_subnet.parse::<IpNet>(), existing_subnet.parse::<IpNet>()) {
         (Ok(wildcard), Ok(existing_subnet)) if wildcard.addr().is_unspecified() => {

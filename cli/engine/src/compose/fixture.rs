@@ -94,7 +94,7 @@ pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>
                 }
             }
             Ok((other_request, _)) if other_request == request => {
-                // The conversion ignores this YAML key together with all its nested keys.
+                // Only the warnings differ, so the conversion warns that it ignores this key. The warning covers the nested keys too.
                 next_index = child_lines.end;
                 handled_keys.insert(path);
             }

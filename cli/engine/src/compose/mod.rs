@@ -112,7 +112,7 @@ impl Member {
 }
 
 impl Engine {
-    /// The containers of a project, including stopped ones, by service and number.
+    /// The containers of a project, including stopped ones, sorted by service and replica number.
     ///
     /// # Errors
     /// The containers cannot be read.

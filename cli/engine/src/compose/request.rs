@@ -395,7 +395,7 @@ fn build_host_config(
     })
 }
 
-/// Returns binds and mounts: SELinux relabeling can only be requested in the `Binds` form.
+/// Converts a service's volumes, secrets and configs to `Binds` and `Mounts`. SELinux relabeling can only be requested in the `Binds` form.
 fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     let (mut binds, mut mounts) = (Vec::new(), Vec::new());
     for mount_spec in &service.volumes {
@@ -409,7 +409,7 @@ fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>,
             }
             None => {
                 let mut mount = to_mount(project, mount_spec, (PROJECT, project.name.as_str()));
-                // A named volume is created before the containers that mount it.
+                // A named volume is created before the containers that mount it, so the mount needs no labels or driver options.
                 if let Some(options) = mount.volume_options.as_mut().filter(|_| mount_spec.source.is_some()) {
                     (options.labels, options.driver_config) = (None, None);
                 }

@@ -19,7 +19,7 @@ use crate::streams::WaitCondition;
 /// How often a container's state is polled.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long it may take until a container's exit, which also kills its hooks, is recorded.
+/// The longest expected delay between a container's exit, which also kills its hooks, and the recording of that exit.
 const EXIT_RECORD_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) fn post_start_hooks<'a>(project: &'a Project, service: &str) -> &'a [Hook] {

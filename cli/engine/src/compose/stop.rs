@@ -83,9 +83,9 @@ impl Engine {
         on_progress: Tell<'_>,
     ) -> Result<()> {
         for service_containers in group_containers_by_service(project, containers).into_iter().rev() {
-            let running_containers = service_containers.into_iter().filter(|member| member.container.state != "exited");
+            let containers_to_stop = service_containers.into_iter().filter(|member| member.container.state != "exited");
             try_join_all(
-                running_containers.map(|member| self.stop_project_container(project, member, timeout, on_progress)),
+                containers_to_stop.map(|member| self.stop_project_container(project, member, timeout, on_progress)),
             )
             .await?;
         }

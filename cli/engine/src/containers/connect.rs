@@ -31,8 +31,8 @@ impl Engine {
         }
     }
 
-    /// [`Self::connect_network`] without an async runtime: blocks and connects the container, unless the network may be
-    /// a swarm network.
+    /// The blocking form of [`Self::connect_network`], for callers without an async runtime. Connects the container, unless the network may
+    /// be a swarm network.
     ///
     /// # Errors
     /// Same errors as [`Self::connect_network`].
@@ -101,8 +101,8 @@ impl Engine {
         Ok(())
     }
 
-    /// [`Self::disconnect_network`] without an async runtime: blocks. Returns the container's swarm address leases, to
-    /// be passed to [`Self::release_address_leases`].
+    /// The blocking form of [`Self::disconnect_network`], for callers without an async runtime. Returns the swarm address leases of the
+    /// removed endpoint, to be passed to [`Self::release_address_leases`].
     ///
     /// # Errors
     /// Same errors as [`Self::disconnect_network`].

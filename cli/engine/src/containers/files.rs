@@ -36,8 +36,8 @@ impl Engine {
         Ok(self.runtime()?.copy_out(name, path, false, archive)?)
     }
 
-    /// Extracts an archive, plain or compressed, into a container's directory. Only with `replace_destination` may a non-directory
-    /// replace a directory, or the reverse.
+    /// Extracts an archive, plain or compressed, into a container's directory. Only with `allow_type_change` may a non-directory replace a
+    /// directory, or the reverse.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if the container or the directory does not exist, [`crate::ErrorKind::BadArgument`] for invalid input
@@ -47,10 +47,10 @@ impl Engine {
         name: &str,
         path: &str,
         owner: Owner,
-        replace_destination: bool,
+        allow_type_change: bool,
         archive: &mut dyn Read,
     ) -> Result<()> {
-        let placement = if replace_destination { Placement::InPlaceOf } else { Placement::Within };
+        let placement = if allow_type_change { Placement::InPlaceOf } else { Placement::Within };
         let runtime = self.runtime()?;
         let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the archive: {error}"));
         let mut archive = decompress_verified_archive(archive, &self.roots().root).map_err(read_error)?;

@@ -182,7 +182,7 @@ fn to_docker_state(state: &ContainerState) -> State {
     }
 }
 
-/// As in Docker, a container that has stopped is unhealthy.
+/// The name of a container's health status. As in Docker, a container that has stopped is unhealthy.
 pub(super) fn health_status_name(state: &ContainerState, health: &Health) -> &'static str {
     if state.status.is_active() { health.status.as_str() } else { "unhealthy" }
 }
@@ -339,11 +339,11 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         options: (request.driver != "cdi").then(|| request.options.clone()),
     });
     // Docker writes unlimited as -1.
-    let to_ulimit_value = |value: u64| i64::try_from(value).unwrap_or(-1);
+    let limit = |value: u64| i64::try_from(value).unwrap_or(-1);
     let ulimits = config.ulimits.iter().map(|ulimit| Ulimit {
         name: ulimit.name.clone(),
-        soft: to_ulimit_value(ulimit.soft),
-        hard: to_ulimit_value(ulimit.hard),
+        soft: limit(ulimit.soft),
+        hard: limit(ulimit.hard),
     });
     Resources {
         cpu_shares: Some(limits.cpu_shares.map_or(0, to_signed)),
@@ -368,8 +368,8 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         pids_limit: Some(
             limits
                 .pids
-                .filter(|to_ulimit_value| *to_ulimit_value > 0 || config.request.is_some())
-                .map(|to_ulimit_value| to_ulimit_value.max(0)),
+                .filter(|limit| *limit > 0 || config.request.is_some())
+                .map(|limit| limit.max(0)),
         ),
         ulimits: Some(Some(ulimits.collect())),
         ..block::to_docker_resources(&limits.block_devices)
@@ -394,25 +394,25 @@ fn to_docker_network_settings(record: &ContainerRecord, sandbox: Option<&Sandbox
     for name in record.network_names() {
         settings.networks.insert(name, default_endpoint_settings());
     }
-    for (requested_settings, name) in record.config.endpoints.iter().zip(record.network_names()) {
+    for (requested, name) in record.config.endpoints.iter().zip(record.network_names()) {
         if let Some(endpoint) = settings.networks.get_mut(&name) {
-            endpoint.aliases = none_if_empty(&requested_settings.aliases);
-            endpoint.mac_address = requested_settings.mac.clone().unwrap_or_default();
-            let links = requested_settings.links.iter().filter(|_| name != "bridge");
+            endpoint.aliases = none_if_empty(&requested.aliases);
+            endpoint.mac_address = requested.mac.clone().unwrap_or_default();
+            let links = requested.links.iter().filter(|_| name != "bridge");
             endpoint.links =
                 none_if_empty(&links.map(|link| format!("{}:{}", link.container, link.alias)).collect::<Vec<_>>());
-            endpoint.gw_priority = Some(requested_settings.gateway_priority);
-            endpoint.driver_opts = networks::to_docker_driver_options(requested_settings);
-            let link_local: Vec<String> = requested_settings.link_local.iter().map(IpAddr::to_string).collect();
-            let requested_settings = EndpointAddresses {
-                ipv4_address: requested_settings
+            endpoint.gw_priority = Some(requested.gateway_priority);
+            endpoint.driver_opts = networks::to_docker_driver_options(requested);
+            let link_local: Vec<String> = requested.link_local.iter().map(IpAddr::to_string).collect();
+            let requested = EndpointAddresses {
+                ipv4_address: requested
                     .address
-                    .filter(|_| !requested_settings.address_is_assigned)
+                    .filter(|_| !requested.address_is_assigned)
                     .map(|address| address.to_string()),
-                ipv6_address: requested_settings.ipv6_address.map(|address| address.to_string()),
+                ipv6_address: requested.ipv6_address.map(|address| address.to_string()),
                 link_local_ips: (!link_local.is_empty()).then_some(link_local),
             };
-            endpoint.ipam_config = (requested_settings != EndpointAddresses::default()).then_some(requested_settings);
+            endpoint.ipam_config = (requested != EndpointAddresses::default()).then_some(requested);
         }
     }
     let Some(sandbox) = sandbox else { return settings };

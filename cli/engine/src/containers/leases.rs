@@ -79,13 +79,13 @@ impl Engine {
         &self,
         runtime: &Runtime,
         config: &mut ContainerConfig,
-        overlay_indexes: &[usize],
+        endpoint_indexes: &[usize],
     ) -> Result<Vec<Lease>> {
         let id: String = config.id.get_or_insert_with(random_id).clone();
         let name = config.name.clone().unwrap_or_else(|| short_id(&id).to_owned());
         let hostname = config.hostname.clone();
         let mut leases = Vec::new();
-        for index in overlay_indexes {
+        for index in endpoint_indexes {
             let Some(endpoint) = config.endpoints.get_mut(*index) else { continue };
             match self.acquire_address_lease(runtime, &id, &name, hostname.as_deref(), endpoint).await {
                 Ok(address_lease) => leases.extend(address_lease),
@@ -110,7 +110,7 @@ impl Engine {
     ) -> Result<Option<Lease>> {
         let local_network = runtime.net().networks().get(&endpoint.network);
         if matches!(local_network, Err(skep_net::Error::NetworkAmbiguous { .. })) {
-            // Fails unless a swarm network has exactly this name.
+            // The name is ambiguous among local networks, so this lookup fails unless a swarm network has exactly this name.
             self.resolve_network(&endpoint.network).await?;
         }
         let local_network =

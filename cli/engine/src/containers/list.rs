@@ -119,10 +119,10 @@ impl<'a> ContainerFilter<'a> {
         };
         let network =
             |name_or_id: &'a String| Some((name_or_id.as_str(), runtime.net().networks().get(name_or_id).ok()?.name));
-        let about_ended = !filters.values("status").is_empty() || !filters.values("exited").is_empty();
+        let filters_by_state = !filters.values("status").is_empty() || !filters.values("exited").is_empty();
         Ok(Self {
             names: filters.names("name")?,
-            all: request.all || request.limit.is_some() || about_ended,
+            all: request.all || request.limit.is_some() || filters_by_state,
             before: creation_time_for("before")?,
             since: creation_time_for("since")?,
             ancestors: filters.values("ancestor").iter().map(|image| AncestorFilter::parse(runtime, image)).collect(),
@@ -160,7 +160,7 @@ impl<'a> ContainerFilter<'a> {
             && filters.any_value_matches("is-task", |value| parse_go_bool(value) == Some(is_task))
     }
 
-    /// The IDs of non-local networks are known only while the container runs.
+    /// Whether the container is on the network with this name or ID. The IDs of non-local networks are known only while the container runs.
     fn is_on_network(&self, container: &ContainerSummary, network: &str) -> bool {
         let mut endpoints = container.sandbox.iter().flat_map(|sandbox| &sandbox.endpoints);
         container.networks.iter().any(|name| name == network || self.networks.get(network) == Some(name))

@@ -1,4 +1,4 @@
-//! Stores a container's `Config` and `HostConfig` as they were requested, and shows them so.
+//! Stores a container's `Config` and `HostConfig` as they were requested, so that `inspect` shows them unchanged.
 //!
 //! `inspect` must return the create request's values, because Terraform and Ansible compare the two and Watchtower recreates containers
 //! from the output. As in Docker, the only differences are image settings, defaults, resolved IDs of other containers and changes by

@@ -101,7 +101,7 @@ fn record_node_changes(attributes: &mut BTreeMap<String, String>, old_node: &Nod
     record_attribute_change(attributes, "state", old_node.state().word(), new_node.state().word());
 }
 
-/// Whether the task's container is running or has run.
+/// Whether the task is starting or running, and its container has started. False for a task that has ended.
 fn has_container_started(task: &TaskFacts) -> bool {
     match task.state() {
         TaskState::Starting => task.container.is_some(),

@@ -1,6 +1,5 @@
-//! Converts between Docker's `Privileges` (SELinux, seccomp, AppArmor, no-new-privileges) and the `--security-opt`
-//! strings that the swarm stores. Docker has fields for most options, which its clients write back, and none for the
-//! rest.
+//! Converts between Docker's `Privileges` (SELinux, seccomp, AppArmor, no-new-privileges) and the `--security-opt` strings that the swarm
+//! stores. Most options have a field in `Privileges`, which Docker's clients send back in an update. The other options have no such field.
 
 use std::collections::BTreeMap;
 

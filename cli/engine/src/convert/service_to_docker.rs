@@ -534,7 +534,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
     let port_status = status.port_status.clone().unwrap_or_default();
     let convert_attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
         network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
-        // Prometheus discovers no tasks at all if one has an invalid address.
+        // Omit an empty address, because Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),
     };
     let model_task = ModelTask::from(task.clone());

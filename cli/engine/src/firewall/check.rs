@@ -154,11 +154,11 @@ pub(super) fn find_exposed_vxlan(
     uplink_interface: Option<String>,
 ) -> Option<Finding> {
     let (port, interface) = (Port::Udp(member.tunnels.as_ref()?.port), uplink_interface.unwrap_or_default());
-    let unknown_peer_flow =
+    let from_anyone =
         Flow { port, source: anyone(UNKNOWN_PEER), destination: member.data_path, interface, is_required: false };
-    let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..unknown_peer_flow.clone() };
+    let from_unknown_peer = Flow { source: UNKNOWN_PEER.into(), ..from_anyone.clone() };
     let zone_or_interface = ruleset.scope_of(&from_unknown_peer);
-    let entry = ruleset.first_match_in(zone_or_interface, &unknown_peer_flow).filter(|entry| entry.accepts)?;
+    let entry = ruleset.first_match_in(zone_or_interface, &from_anyone).filter(|entry| entry.accepts)?;
     let example_command = ruleset.rule_for(&from_unknown_peer).command().replace(&UNKNOWN_PEER.to_string(), "NODES");
     Some(Finding::new(
         format!("{} opens {port} to everyone, and VXLAN has no authentication", name_scope(ruleset, zone_or_interface)),

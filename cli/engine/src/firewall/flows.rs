@@ -103,10 +103,10 @@ impl Member {
         };
         let data_path_address = find_local_address(self.data_path)?;
         let mut ports = vec![(Port::Tcp(self.node_port), data_path_address)];
-        ports.extend(self.tunnels.iter().flat_map(|local_address| {
-            [(Port::Udp(local_address.port), data_path_address), (Port::Esp, data_path_address)]
+        ports.extend(self.tunnels.iter().flat_map(|it| {
+            [(Port::Udp(it.port), data_path_address), (Port::Esp, data_path_address)]
         }));
-        let tunnel_peers = self.tunnels.as_ref().map(|local_address| local_address.peers.clone()).unwrap_or_default();
+        let tunnel_peers = self.tunnels.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
         let mut peers = &self.control_peers | &tunnel_peers;
         peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find_local_address(*peer).is_err());
         let mut flows = Vec::new();
@@ -121,7 +121,7 @@ impl Member {
         for peer in peers {
             let on_link_port = ports.iter().find(|(_, local)| local.address.contains(&peer));
             let Some(interface) = on_link_port
-                .map(|(_, local_address)| local_address.interface.clone())
+                .map(|(_, it)| it.interface.clone())
                 .or_else(|| route_interface(peer))
             else {
                 continue;

@@ -86,7 +86,8 @@ impl Rule {
     }
 }
 
-/// A node in another network namespace shares /etc and the system bus with the host, but not its firewall.
+/// Whether this process runs as root in the host's network namespace. A node in another namespace shares `/etc` and the system bus with the
+/// host, but not its firewall.
 fn is_in_host_network() -> bool {
     let [init_netns, current_netns] =
         ["/proc/1/ns/net", "/proc/thread-self/ns/net"].map(|link| std::fs::read_link(link).ok());

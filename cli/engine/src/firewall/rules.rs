@@ -1,4 +1,4 @@
-//! One model for the input rules of firewalld and ufw, and what they do with a flow.
+//! A common model of the input rules of firewalld and ufw, which decides whether they accept a given flow of traffic.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -322,13 +322,13 @@ fn remove_directory_or_warn(directory: &Path) {
 }
 
 fn buildah_arguments(request: &BuildImage, version: Version) -> Result<Vec<String>> {
-    // Docker's format, as OCI's has no health checks.
-    // `bud` is the command's name before buildah 1.23, and an alias since.
+    // Use Docker's image format, because the OCI format has no health checks. `bud` is the command's name before buildah 1.23, and an alias
+    // since.
     let mut arguments: Vec<String> = ["bud", "--format=docker", "--force-rm"].map(str::to_owned).into();
     // With `--layers`, buildah applies `--label` to the last stage even if `--target` selects another, so `--layers` is turned off when
     // both flags are given.
-    let goes_astray = ["label", "target"].iter().all(|name| request.values(name).next().is_some());
-    arguments.push(format!("--layers={}", !request.squash && !goes_astray));
+    let has_label_and_target = ["label", "target"].iter().all(|name| request.values(name).next().is_some());
+    arguments.push(format!("--layers={}", !request.squash && !has_label_and_target));
     if request.no_cache {
         arguments.push("--no-cache".to_owned());
     }

@@ -239,15 +239,15 @@ fn marker_age(path: &Path, modified_at: SystemTime) -> Duration {
 /// Reads the marker files in `marker_dir` and returns the state of each IP address lease. Skips leases whose container is still being
 /// created.
 fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
-    let read_lease_state = |entry: std::fs::DirEntry| {
+    let lease_state = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let (container, network) = name.split_once('.').filter(|(container_id, _)| {
-            container_filter.is_none_or(|container_filter| container_filter == *container_id)
+        let (container, network) = name.split_once('.').filter(|(id, _)| {
+            container_filter.is_none_or(|container_filter| container_filter == *id)
         })?;
         let leased_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
         let age = marker_age(&entry.path(), leased_at);
         let assume_creation_finished = container_filter.is_some() || age > SCAN_INTERVAL;
-        let read_lease_state = match runtime.record(container) {
+        let lease_state = match runtime.record(container) {
             Ok((record, state)) => match find_swarm_endpoint(&record, network) {
                 Some(endpoint) if assume_creation_finished || state.started_at.is_some() => {
                     let update = UpdateAttachmentRequest {
@@ -264,8 +264,8 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
                     };
                     let is_leased = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
-                            .and_then(|container_id| {
-                                runtime.net().is_address_leased(&container_id, *address, short_id(container))
+                            .and_then(|id| {
+                                runtime.net().is_address_leased(&id, *address, short_id(container))
                             })
                             .unwrap_or(true)
                     };
@@ -281,9 +281,9 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
             Err(error) if error.is_not_found() && assume_creation_finished => LeaseState::Gone,
             Err(_) => return None,
         };
-        Some((Lease { container: container.to_owned(), network: network.to_owned() }, read_lease_state))
+        Some((Lease { container: container.to_owned(), network: network.to_owned() }, lease_state))
     };
-    std::fs::read_dir(marker_dir).into_iter().flatten().flatten().filter_map(read_lease_state).collect()
+    std::fs::read_dir(marker_dir).into_iter().flatten().flatten().filter_map(lease_state).collect()
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ fn parse_host_config(host_config: HostConfig) -> Result<ContainerConfig> {
     })
 }
 
-/// Ports cannot be published unless the container has its own network.
+/// Discards the published ports, with a warning, unless the container has its own network.
 fn discard_unpublishable_ports(mut config: ContainerConfig) -> ParsedConfig {
     let mut warnings = Vec::new();
     if config.network != NetworkMode::Endpoints && !config.ports.is_empty() {

@@ -171,22 +171,22 @@ pub(crate) fn parse_docker_mount(docker_mount: &Mount) -> Result<MountSpec> {
     let volume_options = docker_mount.volume_options.clone().unwrap_or_default();
     let image_options = docker_mount.image_options.clone().unwrap_or_default();
     let tmpfs_options = docker_mount.tmpfs_options.clone().unwrap_or_default();
-    for unknown_fields in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
-        reject_unknown_fields(unknown_fields)?;
+    for other in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
+        reject_unknown_fields(other)?;
     }
-    for (options_field, unknown_fields) in [
+    for (options_field, other) in [
         ("BindOptions", Kind::Bind),
         ("VolumeOptions", Kind::Volume),
         ("ImageOptions", Kind::Image),
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
-        let unset_check = match unknown_fields {
+        let unset_check = match other {
             Kind::Bind => reject_if_set(options_field, &docker_mount.bind_options),
             Kind::Volume => reject_if_set(options_field, &docker_mount.volume_options),
             Kind::Image => reject_if_set(options_field, &docker_mount.image_options),
             Kind::Tmpfs => reject_if_set(options_field, &docker_mount.tmpfs_options),
         };
-        if unknown_fields != mount_kind && unset_check.is_err() {
+        if other != mount_kind && unset_check.is_err() {
             let message = format!(
                 "invalid mount config for type \"{}\": field {options_field} must not be specified",
                 mount_kind.name()

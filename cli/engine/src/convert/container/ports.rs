@@ -48,7 +48,7 @@ pub(crate) fn resolve_port_bindings(net: &Net, bindings: &Named<Option<Vec<PortB
     Ok(ports.iter().map(|port| pick_host_port(port, &sandboxes)).collect())
 }
 
-/// A port without bindings is published on any address and port.
+/// Parses `PortBindings`. A port without bindings is published on any address and port.
 fn parse_port_requests(port_bindings: &Named<Option<Vec<PortBinding>>>) -> Result<Vec<PortRequest>> {
     let default_binding = [PortBinding::default()];
     let mut ports = Vec::new();

@@ -1,4 +1,4 @@
-//! Checks of a create request that Docker makes at creation, with its messages. Each failure is a 400.
+//! Validates a container create request as Docker does, with Docker's error messages. Each failure has HTTP status 400.
 
 use std::path::Path;
 

@@ -68,8 +68,8 @@ fn reject_if_present<T: Serialize>(name: &str, value: Option<&T>) -> Result<()> 
 /// [`ErrorKind::BadArgument`] for an invalid value, [`ErrorKind::NotSupported`] for an unsupported one.
 pub(crate) fn to_proto_spec(request: &docker::ServiceSpec) -> Result<ServiceSpec> {
     let placement = request.task_template.placement.as_ref();
-    let follows_nodes = request.mode.global.is_some() || request.mode.global_job.is_some();
-    if follows_nodes && placement.is_some_and(|placement| placement.max_replicas.is_some()) {
+    let is_global = request.mode.global.is_some() || request.mode.global_job.is_some();
+    if is_global && placement.is_some_and(|placement| placement.max_replicas.is_some()) {
         return Err(Error::bad_argument(
             "replicas-max-per-node can only be used with replicated or replicated-job mode",
         ));
@@ -189,7 +189,7 @@ pub(crate) fn to_proto_dependency(docker_dependency: &docker::Dependency) -> Res
     Ok(dependency)
 }
 
-/// A maximum of 0 disables autoscaling.
+/// Merges the autoscaling settings. A maximum of 0 disables autoscaling.
 fn merge_autoscale(autoscale_spec: &mut Option<Autoscale>, docker_autoscale: &docker::Autoscale) {
     let autoscale = autoscale_spec.get_or_insert(Autoscale { min_replicas: 1, ..Autoscale::default() });
     set_if_some(&mut autoscale.min_replicas, docker_autoscale.min_replicas.as_ref());
@@ -498,13 +498,13 @@ fn merge_restart_policy(policy: &mut RestartPolicy, docker_policy: &docker::Rest
     Ok(())
 }
 
-fn merge_placement(placement: &mut Placement, docker_placement: &docker::Placement) {
-    set_if_some(&mut placement.constraints, docker_placement.constraints.as_ref());
-    set_if_some(&mut placement.max_replicas_per_node, docker_placement.max_replicas.as_ref());
-    if let Some(docker_placement) = &docker_placement.preferences {
-        (placement.spread, placement.affinities) = split_preferences(docker_placement);
+fn merge_placement(placement: &mut Placement, requested: &docker::Placement) {
+    set_if_some(&mut placement.constraints, requested.constraints.as_ref());
+    set_if_some(&mut placement.max_replicas_per_node, requested.max_replicas.as_ref());
+    if let Some(requested) = &requested.preferences {
+        (placement.spread, placement.affinities) = split_preferences(requested);
     }
-    if let Some(platforms) = &docker_placement.platforms {
+    if let Some(platforms) = &requested.platforms {
         let platform = |platform: &docker::Platform| Platform {
             architecture: platform.architecture.clone().unwrap_or_default(),
             os: platform.os.clone().unwrap_or_default(),
@@ -523,63 +523,63 @@ pub(crate) fn split_preferences(preferences: &[docker::Preference]) -> (Vec<Stri
     )
 }
 
-fn merge_container(container: &mut ContainerSpec, docker_spec: &docker::ContainerSpec) -> Result<()> {
-    reject_unknown_fields(&docker_spec.other)?;
-    reject_if_set("Isolation", &docker_spec.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
-    set_if_some(&mut container.image, docker_spec.image.as_ref());
-    set_if_some(&mut container.labels, docker_spec.labels.as_ref());
-    set_if_some(&mut container.command, docker_spec.command.as_ref());
-    set_if_some(&mut container.args, docker_spec.args.as_ref());
-    set_if_some(&mut container.hostname, docker_spec.hostname.as_ref());
-    set_if_some(&mut container.env, docker_spec.env.as_ref());
-    set_if_some(&mut container.dir, docker_spec.dir.as_ref());
-    set_if_some(&mut container.user, docker_spec.user.as_ref());
-    set_if_some(&mut container.groups, docker_spec.groups.as_ref());
-    set_if_some(&mut container.init, docker_spec.init.as_ref());
-    set_if_some(&mut container.tty, docker_spec.tty.as_ref());
-    set_if_some(&mut container.open_stdin, docker_spec.open_stdin.as_ref());
-    set_if_some(&mut container.read_only, docker_spec.read_only.as_ref());
-    set_if_some(&mut container.stop_signal, docker_spec.stop_signal.as_ref());
-    container.stop_grace_period_ns = docker_spec.stop_grace_period.or(container.stop_grace_period_ns);
-    set_if_some(&mut container.hosts, docker_spec.hosts.as_ref());
-    set_if_some(&mut container.sysctls, docker_spec.sysctls.as_ref());
+fn merge_container(container: &mut ContainerSpec, requested: &docker::ContainerSpec) -> Result<()> {
+    reject_unknown_fields(&requested.other)?;
+    reject_if_set("Isolation", &requested.isolation.as_deref().filter(|isolation| *isolation != "default"))?;
+    set_if_some(&mut container.image, requested.image.as_ref());
+    set_if_some(&mut container.labels, requested.labels.as_ref());
+    set_if_some(&mut container.command, requested.command.as_ref());
+    set_if_some(&mut container.args, requested.args.as_ref());
+    set_if_some(&mut container.hostname, requested.hostname.as_ref());
+    set_if_some(&mut container.env, requested.env.as_ref());
+    set_if_some(&mut container.dir, requested.dir.as_ref());
+    set_if_some(&mut container.user, requested.user.as_ref());
+    set_if_some(&mut container.groups, requested.groups.as_ref());
+    set_if_some(&mut container.init, requested.init.as_ref());
+    set_if_some(&mut container.tty, requested.tty.as_ref());
+    set_if_some(&mut container.open_stdin, requested.open_stdin.as_ref());
+    set_if_some(&mut container.read_only, requested.read_only.as_ref());
+    set_if_some(&mut container.stop_signal, requested.stop_signal.as_ref());
+    container.stop_grace_period_ns = requested.stop_grace_period.or(container.stop_grace_period_ns);
+    set_if_some(&mut container.hosts, requested.hosts.as_ref());
+    set_if_some(&mut container.sysctls, requested.sysctls.as_ref());
     // Keep capability names as the client spelled them: Ansible updates a service until it reads back what it requested.
-    set_if_some(&mut container.cap_add, docker_spec.capability_add.as_ref());
-    set_if_some(&mut container.cap_drop, docker_spec.capability_drop.as_ref());
-    set_if_some(&mut container.oom_score_adj, docker_spec.oom_score_adj.as_ref());
-    set_if_some(&mut container.privileged, docker_spec.privileged.as_ref());
-    set_if_some(&mut container.pid_mode, docker_spec.pid_mode.as_ref());
-    set_if_some(&mut container.ipc_mode, docker_spec.ipc_mode.as_ref());
-    set_if_some(&mut container.userns_mode, docker_spec.userns_mode.as_ref());
-    set_if_some(&mut container.shm_size_bytes, docker_spec.shm_size.as_ref());
-    set_if_some(&mut container.post_start, docker_spec.post_start.as_deref().map(to_proto_hooks).as_ref());
-    set_if_some(&mut container.pre_stop, docker_spec.pre_stop.as_deref().map(to_proto_hooks).as_ref());
-    if let Some(devices) = &docker_spec.devices {
+    set_if_some(&mut container.cap_add, requested.capability_add.as_ref());
+    set_if_some(&mut container.cap_drop, requested.capability_drop.as_ref());
+    set_if_some(&mut container.oom_score_adj, requested.oom_score_adj.as_ref());
+    set_if_some(&mut container.privileged, requested.privileged.as_ref());
+    set_if_some(&mut container.pid_mode, requested.pid_mode.as_ref());
+    set_if_some(&mut container.ipc_mode, requested.ipc_mode.as_ref());
+    set_if_some(&mut container.userns_mode, requested.userns_mode.as_ref());
+    set_if_some(&mut container.shm_size_bytes, requested.shm_size.as_ref());
+    set_if_some(&mut container.post_start, requested.post_start.as_deref().map(to_proto_hooks).as_ref());
+    set_if_some(&mut container.pre_stop, requested.pre_stop.as_deref().map(to_proto_hooks).as_ref());
+    if let Some(devices) = &requested.devices {
         container.devices = devices.iter().map(to_proto_device).collect::<Result<_>>()?;
     }
-    if docker_spec.security_opt.is_some() || docker_spec.privileges.is_some() {
-        let options = docker_spec.security_opt.as_deref().unwrap_or_default();
-        container.security_opt = privileges::to_security_options(options, docker_spec.privileges.as_ref())?;
+    if requested.security_opt.is_some() || requested.privileges.is_some() {
+        let options = requested.security_opt.as_deref().unwrap_or_default();
+        container.security_opt = privileges::to_security_options(options, requested.privileges.as_ref())?;
     }
-    if let Some(dns) = &docker_spec.dns_config {
+    if let Some(dns) = &requested.dns_config {
         set_if_some(&mut container.dns_nameservers, dns.nameservers.as_ref());
         set_if_some(&mut container.dns_search, dns.search.as_ref());
         set_if_some(&mut container.dns_options, dns.options.as_ref());
     }
-    if let Some(mounts) = &docker_spec.mounts {
+    if let Some(mounts) = &requested.mounts {
         container.mounts = mounts.iter().map(to_proto_mount).collect::<Result<_>>()?;
     }
-    if let Some(secrets) = &docker_spec.secrets {
+    if let Some(secrets) = &requested.secrets {
         container.secrets = secrets.iter().map(to_proto_secret).collect::<Result<_>>()?;
     }
-    if let Some(configs) = &docker_spec.configs {
+    if let Some(configs) = &requested.configs {
         container.configs = configs.iter().map(to_proto_config).collect::<Result<_>>()?;
     }
-    if let Some(ulimits) = &docker_spec.ulimits {
+    if let Some(ulimits) = &requested.ulimits {
         container.ulimits = ulimits.iter().map(to_proto_ulimit).collect();
     }
-    if let Some(docker_spec) = &docker_spec.healthcheck {
-        merge_health_check(container.health_check.get_or_insert_default(), docker_spec);
+    if let Some(requested) = &requested.healthcheck {
+        merge_health_check(container.health_check.get_or_insert_default(), requested);
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ pub(super) fn normalised_ignore_patterns(request: &BuildImage) -> Option<String>
         return None;
     }
     let path = context.join(".dockerignore");
-    // A link in an uploaded context could point at a file of the host.
+    // Accept only a regular file, because a symlink in an uploaded context could point at a file of the host.
     path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
     let text = fs::read_to_string(path).ok()?;
     let patterns = trim_patterns(&text);

@@ -27,7 +27,8 @@ impl Version {
         Some(Self(version_parts.next()??, version_parts.next()??))
     }
 
-    /// The flag that pulls base images `always_pull`, or only if they are missing. Since buildah 1.35, `--pull=false` means never.
+    /// The flag that makes buildah pull base images: always if `always_pull` is set, and otherwise only if they are missing. Since buildah
+    /// 1.35, `--pull=false` means never.
     pub(super) fn pull_flag(self, always_pull: bool) -> &'static str {
         match always_pull {
             true if self >= Self(1, 24) => "--pull=always",
