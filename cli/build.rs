@@ -1,4 +1,5 @@
-//! The binary's commit and linker settings. The settings are here because `cargo install --git` does not read `.cargo/config.toml`.
+//! Records the Git commit in the binary, and sets linker options. The options are here because `cargo install --git` does not read
+//! `.cargo/config.toml`.
 #![allow(clippy::disallowed_methods, reason = "cargo passes the target in the environment")]
 
 use std::path::Path;
@@ -10,7 +11,7 @@ fn main() -> std::io::Result<()> {
     let commit = std::env::var("SKEP_COMMIT").ok().or_else(checked_out_commit);
     println!("cargo:rustc-env=SKEP_BUILD_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
     let env_var = |name| std::env::var(name).unwrap_or_default();
-    // Folding identical functions saves 7 %. Only for this target does rustc link with lld; GNU ld has no such option.
+    // Folding identical functions makes the binary 7 % smaller. rustc links with lld only for x86-64, and GNU ld has no such option.
     if env_var("TARGET").starts_with("x86_64") && env_var("HOST").starts_with("x86_64") {
         println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
     }
