@@ -84,9 +84,9 @@ impl Platform {
     ) -> Option<usize> {
         let mut best_match: Option<(usize, u32)> = None;
         let mut without_platform = Vec::new();
-        let mut platform_count = 0;
+        let mut entry_count = 0;
         for (position, platform) in available_platforms.enumerate() {
-            platform_count += 1;
+            entry_count += 1;
             let Some(platform) = platform else {
                 without_platform.push(position);
                 continue;
@@ -100,7 +100,7 @@ impl Platform {
         // If an index has a single entry without a platform, choose that entry.
         best_match
             .map(|(position, _)| position)
-            .or((platform_count == 1).then(|| without_platform.first().copied()).flatten())
+            .or((entry_count == 1).then(|| without_platform.first().copied()).flatten())
     }
 }
 

@@ -44,7 +44,7 @@ pub enum RegistriesError {
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// An obsolete error for a `registries.conf` in the version 1 format. skep now reads that format, and never returns this error.
+    /// A `registries.conf` is in the version 1 format. This error is never returned, because skep reads that format.
     #[error(
         "the registries configuration {path} is in the old version 1 format ([registries.…]): \
          write [[registry]] entries instead, see containers-registries.conf(5)"
@@ -266,8 +266,8 @@ impl Registries {
         Ok(())
     }
 
-    /// A registry's endpoints for login, without mirrors or rewriting, so that the password goes to the registry that
-    /// the user named. It is insecure if any entry marks that location so.
+    /// A registry's endpoints for login, without mirrors or rewriting, so that the password goes to the registry that the user named. The
+    /// registry is insecure if any entry or `daemon.json` marks it so.
     #[must_use]
     pub(crate) fn login_endpoints(&self, registry: &str) -> Vec<Endpoint> {
         let is_on_registry = |address: &str| address.split('/').next() == Some(registry);
@@ -367,7 +367,7 @@ impl Entry {
     }
 }
 
-/// How much of the reference's name a prefix covers; `None` if it does not.
+/// The number of bytes of the reference that a prefix covers; `None` if the prefix does not match.
 fn matched_prefix_length(prefix: &str, reference: &Reference) -> Option<usize> {
     if let Some(suffix) = prefix.strip_prefix('*') {
         let host = reference.domain().split(':').next()?;

@@ -64,7 +64,7 @@ pub(crate) struct LayerStream<R> {
 impl<R: Read> LayerStream<R> {
     /// `expected_digest` is the stream's digest, if known. `bytes_read` reports the number of bytes read to other threads.
     pub(crate) fn new(
-        layer_stream: R,
+        source: R,
         blob_copy: Option<&Path>,
         expected_digest: Option<&Digest>,
         bytes_read: Arc<AtomicU64>,
@@ -75,7 +75,7 @@ impl<R: Read> LayerStream<R> {
         };
         let hasher = expected_digest.map_or_else(Hasher::new, Hasher::with_algorithm_of);
         Ok(LayerStream {
-            source: layer_stream,
+            source,
             copy: blob_copy,
             expected: expected_digest.copied(),
             hasher,

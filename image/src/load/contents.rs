@@ -108,18 +108,18 @@ impl ArchiveReader<'_> {
         {
             return Ok(ArchiveEntry::Layer(layer));
         }
-        let mut initial_bytes = Vec::new();
-        data.by_ref().take(HEADER_BYTES).read_to_end(&mut initial_bytes).map_err(LoadError::Read)?;
-        if file.size > 0 && (is_archive(&initial_bytes) || file.size > CONFIG_BYTES_MAX) {
-            return self.load_layer(initial_bytes.chain(data), file, claimed_digest);
+        let mut bytes = Vec::new();
+        data.by_ref().take(HEADER_BYTES).read_to_end(&mut bytes).map_err(LoadError::Read)?;
+        if file.size > 0 && (is_archive(&bytes) || file.size > CONFIG_BYTES_MAX) {
+            return self.load_layer(bytes.chain(data), file, claimed_digest);
         }
-        data.read_to_end(&mut initial_bytes).map_err(LoadError::Read)?;
-        contents.account_for_memory(initial_bytes.len())?;
+        data.read_to_end(&mut bytes).map_err(LoadError::Read)?;
+        contents.account_for_memory(bytes.len())?;
         Ok(
             match verify_named_digest(&file.name, |claimed_digest| {
-                claimed_digest.digest_with_same_algorithm(&initial_bytes)
+                claimed_digest.digest_with_same_algorithm(&bytes)
             }) {
-                Ok(()) => ArchiveEntry::Document(initial_bytes),
+                Ok(()) => ArchiveEntry::Document(bytes),
                 Err(error) => ArchiveEntry::Refused(error),
             },
         )

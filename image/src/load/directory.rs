@@ -33,7 +33,7 @@ impl LayoutDirectory {
                 files.push((format!("{BLOBS}{algorithm}/{name}"), path.clone()));
             }
         }
-        // Skip directory entries that are not part of the OCI layout, and anything that is not a regular file.
+        // Skip anything that is not a regular file.
         files.retain(|(_, path)| path.is_file());
         Ok(LayoutDirectory { files: files.into_iter(), current: Box::new(io::empty()) })
     }

@@ -41,11 +41,11 @@ impl AttachmentConfig {
     /// Whether sigstore attachments are enabled for an image, given its source location and tag or digest.
     pub(crate) fn uses_sigstore_attachments(&self, repository: &str, suffix: &str) -> bool {
         let policy_scopes = policy_scopes_for_image(repository, suffix);
-        let attachment_setting = self
+        let setting = self
             .directories
             .iter()
-            .find_map(|attachment_setting| policy_scopes.iter().find_map(|scope| attachment_setting.get(scope)));
-        attachment_setting.copied().unwrap_or(false)
+            .find_map(|setting| policy_scopes.iter().find_map(|scope| setting.get(scope)));
+        setting.copied().unwrap_or(false)
     }
 }
 

@@ -140,8 +140,8 @@ impl Signer {
 }
 
 impl SignedClaims {
-    /// Extracts the signed image digests from a payload whose signature has been verified. The payload is a simple signing document, an
-    /// in-toto statement, or the image manifest itself, whose hash must then be one of `digests`.
+    /// Extracts the signed digests and image name from a payload whose signature has been verified. The payload is a simple signing
+    /// document, an in-toto statement, or the image manifest itself, whose hash must then be one of `digests`.
     fn parse(payload: &[u8], digests: &[Digest]) -> Result<SignedClaims, String> {
         if let Some(subject_digests) = bundle::statement_digests(payload) {
             return Ok(SignedClaims { digests: subject_digests?, name: None });

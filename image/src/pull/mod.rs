@@ -71,7 +71,7 @@ pub struct Resolved {
     pub platforms: Vec<Platform>,
 }
 
-/// Where an image comes from.
+/// The peers and the registry repository from which an image is pulled.
 struct Sources {
     /// The peers, which are tried before the registry for content that is named by digest.
     neighbours: PeerSources,
@@ -120,8 +120,8 @@ pub async fn pull(
     let signature_requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
     let repository = options.repository_client(reference).await?;
     let pull_sources = Sources::new(PeerSources::from_options(options), repository);
-    let on_disk = store.clone();
-    run_blocking_or_unwind(move || on_disk.remove_stale_work_dirs()).await?;
+    let task_store = store.clone();
+    run_blocking_or_unwind(move || task_store.remove_stale_work_dirs()).await?;
     let mut metadata = fetch_image_metadata(store, &pull_sources, reference, options).await?;
     pull_sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
     if let Some(signature_requirements) = &signature_requirements {
@@ -129,27 +129,27 @@ pub async fn pull(
     }
     let digest = metadata.manifests.first().map_or(metadata.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(metadata.image.config.digest);
-    let (names, on_disk) = (names_to_assign(reference, digest), store.clone());
+    let (names, task_store) = (names_to_assign(reference, digest), store.clone());
     if metadata.is_stored_in(store) && is_image_fully_stored(store, &names, &id, &metadata)? {
         // The image and its names are already fully stored. This path adds nothing to the store, so it needs no garbage collection roots.
         metadata.layers().for_each(|(_, blob, _)| progress.layer(&blob.digest, LayerEvent::AlreadyExists));
         if !pull_sources.served_by_peers() {
-            run_blocking_or_unwind(move || on_disk.make_image_durable(&id)).await?;
+            run_blocking_or_unwind(move || task_store.make_image_durable(&id)).await?;
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
     let (roots, record) = (metadata.gc_roots(), metadata.to_image_record());
     let work_dir = run_blocking_or_unwind(move || {
-        on_disk.create_work_dir().and_then(|work_dir| on_disk.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
+        task_store.create_work_dir().and_then(|work_dir| task_store.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
     })
     .await?;
     let work_dir = Arc::new(work_dir);
     let was_complete = is_image_fully_stored(store, &names, &id, &metadata)?;
     store_manifests_and_config(store, &work_dir, &mut metadata).await?;
     layers(store, &work_dir, &pull_sources, &metadata, options, progress).await?;
-    let (store, are_near) = (store.clone(), pull_sources.served_by_peers());
+    let (store, served_by_peers) = (store.clone(), pull_sources.served_by_peers());
     run_blocking_or_unwind(move || {
-        let commit_result = match (was_complete, are_near) {
+        let commit_result = match (was_complete, served_by_peers) {
             (true, true) => Ok(()),
             (true, false) => store.make_image_durable(&id),
             (false, true) => store.commit_image_without_sync(&id, record, &names),
@@ -264,11 +264,11 @@ async fn fetch_config(
         Some(store) => read_local_blob(store, &blob.digest, CONFIG_BYTES_MAX)?,
         None => None,
     };
-    let local_or_peer = match local_blob {
+    let local_or_peer_blob = match local_blob {
         Some(config_bytes) => Some(config_bytes),
         None => sources.neighbours.fetch_document(&blob.digest, CONFIG_BYTES_MAX).await,
     };
-    let config_bytes = match local_or_peer {
+    let config_bytes = match local_or_peer_blob {
         Some(config_bytes) => config_bytes,
         None => {
             let fetch_result = sources.repository.fetch_small_blob(blob, "configuration", CONFIG_BYTES_MAX).await;

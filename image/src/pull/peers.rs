@@ -143,7 +143,7 @@ impl PeerSource {
     }
 }
 
-/// Applies an overall timeout that keepalives do not extend: the peer may be waiting for this very pull.
+/// Applies an overall timeout that keepalives do not extend, because the peer may itself be waiting for this pull.
 async fn with_transfer_timeout<T>(
     transfer_size: u64,
     work: impl Future<Output = Result<T, RegistryError>>,

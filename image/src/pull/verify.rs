@@ -15,8 +15,8 @@ use crate::registry::{RegistryError, Repository, Target};
 const SIGNATURE_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
-/// The artifact types under which bundles are listed. When cosign maintains the referrers list, it uses the type of
-/// their empty config.
+/// The artifact types under which bundles are listed. When cosign maintains the referrers list, it lists a bundle under the media type of
+/// the bundle's empty config.
 const BUNDLE_ARTIFACT_TYPES: [&str; 2] = [BUNDLE_MEDIA_TYPE, "application/vnd.oci.empty.v1+json"];
 const PAYLOAD_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of sigstore signature bundles examined, since an image may have many referrers.

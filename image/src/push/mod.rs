@@ -82,7 +82,7 @@ pub async fn push(
         .filter_map(|upload| upload.display_digest)
         .for_each(|display_digest| progress.layer(&display_digest, LayerEvent::Preparing));
     let without_mounts;
-    let receiver = match repository.connect_for_push().await {
+    let push_target = match repository.connect_for_push().await {
         // An account that may push here may lack read access to the mount sources, and some registries then deny both.
         Err(RegistryError::PushDenied { .. }) if !mount_sources.is_empty() => {
             uploads.iter_mut().for_each(|upload| upload.sources.clear());
@@ -90,10 +90,10 @@ pub async fn push(
                 options.repository_client(reference).await.map_err(PushError::Options)?.configure_for_push(&[]);
             without_mounts.connect_for_push().await?
         }
-        push_result => push_result?,
+        connect_result => connect_result?,
     };
-    let image_push = Push { store, receiver, options, progress };
-    // Collect first: a future that holds the closure would not be `Send`.
+    let image_push = Push { store, receiver: push_target, options, progress };
+    // Collect the upload futures first, because a future that holds the `map` closure would not be `Send`.
     let upload_futures: Vec<_> = uploads.iter().map(|upload| image_push.push_blob(upload)).collect();
     stream::iter(upload_futures).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
     let tag = reference.tag().unwrap_or("latest");

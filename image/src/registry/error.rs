@@ -270,8 +270,8 @@ impl RegistryError {
         }
     }
 
-    /// Appends `suffix` to the registry error's message. Error variants that have no free-form message field, which describe one endpoint's
-    /// response, are returned unchanged.
+    /// Appends `suffix` to the error's message. `Refused`, `Timeout` and `NotTls` are converted to variants that have a free-form message.
+    /// Errors about a redirect or about the received content are returned unchanged.
     pub(super) fn with_suffix(mut self, suffix: &str) -> RegistryError {
         match &mut self {
             RegistryError::Refused { host } => {

@@ -462,7 +462,7 @@ pub(crate) async fn check_login(
     Err(last_error.unwrap_or_else(no_endpoint_error))
 }
 
-/// Returns the more informative error; on a tie the later one, as mirrors are tried before the upstream registry.
+/// Returns the more informative of two errors, or the later one on a tie.
 fn more_specific_error(previous_error: Option<RegistryError>, error: RegistryError) -> RegistryError {
     match previous_error {
         Some(previous_error) if previous_error.informativeness_rank() > error.informativeness_rank() => previous_error,

@@ -3,8 +3,8 @@
 use reqwest::Url;
 use skep_http::{host_as_ip_address, is_cloud_metadata, is_internal_address};
 
-/// A redirect must not point to this host or to a cloud metadata service. It may go from https to http only for content
-/// that `is_verified` by its digest: registries keep blobs in object stores without TLS.
+/// Checks a redirect, which must not point to this host or to a cloud metadata service. It may go from https to http only if the content is
+/// verified by its digest (`is_verified`), because some registries keep blobs in object stores without TLS.
 pub(super) fn check_redirect(source_url: &Url, target_url: &Url, is_verified: bool) -> Result<(), &'static str> {
     match (source_url.scheme(), target_url.scheme()) {
         ("https", "http") if !is_verified => return Err("it downgrades https to http"),

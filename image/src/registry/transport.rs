@@ -272,7 +272,7 @@ impl Transport {
     fn max_attempts_for_error(&self, error: &RegistryError) -> u32 {
         match error {
             // Do not retry a refused connection, because a registry that is not listening is unlikely to start within the few seconds of
-            // retries.
+            // retries. Do not repeat the long wait for the headers of a manifest or blob either.
             RegistryError::Refused { .. } | RegistryError::Timeout { waiting: CONTENT, .. } => 1,
             // Trying the next endpoint is more likely to succeed than retrying an unreachable mirror.
             RegistryError::Unreachable { .. } | RegistryError::Timeout { .. } if self.endpoint.is_mirror => 1,
@@ -437,7 +437,8 @@ impl Transport {
         }
     }
 
-    /// Tells a hung endpoint from a cache that is still fetching: after `limit`, pings `/v2/`. Returns only if the ping times out too.
+    /// Distinguishes a hung endpoint from a pull-through cache that is still fetching: after `limit`, pings `/v2/`. Returns only if the
+    /// ping times out too.
     async fn detect_hung_endpoint(&self, limit: Duration) -> RegistryError {
         sleep(limit).await;
         if let Ok(url) = self.api_url("")

@@ -59,9 +59,8 @@ pub struct Layer {
 impl Image {
     /// Returns the working directory for the overlay mount, and the `lowerdir` entries relative to it, topmost first.
     ///
-    /// The overlayfs lower directories, as a base directory and names within it. The names are short because all options of mount(2)
-    /// together must fit into one page. An image without layers has no names. overlayfs needs at least one lower directory, so use an empty
-    /// directory then.
+    /// The entries are short names because all options of mount(2) together must fit into one page. An image without layers has no entries.
+    /// The caller must then use an empty directory, because overlayfs needs at least one lower directory.
     #[must_use]
     pub fn overlay_lowers(&self) -> (PathBuf, Vec<String>) {
         let mut names: Vec<String> = Vec::with_capacity(self.layers.len());

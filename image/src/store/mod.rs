@@ -153,7 +153,7 @@ impl ImageStore {
     /// Adds a tag to an image, and removes that tag from any other image.
     ///
     /// # Errors
-    /// If there is no such image, or the new name has a digest.
+    /// If there is no such image, or the index cannot be read or written.
     pub fn tag(&self, name_or_id: &str, new_tag: &Reference) -> Result<(), StoreError> {
         let _lock = self.lock_for_index_write()?;
         let mut index = self.read_index()?;

@@ -80,18 +80,18 @@ impl ImageStore {
         is_selected: &dyn Fn(&ImageId) -> bool,
         containers_using: &dyn Fn(&ImageId) -> Vec<ImageUser>,
     ) -> Result<Vec<Removed>, StoreError> {
-        self.remove_and_collect_garbage(true, containers_using, |_, removal_state| {
-            let ids: Vec<ImageId> = removal_state.index.images.keys().copied().collect();
+        self.remove_and_collect_garbage(true, containers_using, |_, removal| {
+            let ids: Vec<ImageId> = removal.index.images.keys().copied().collect();
             for image_id in ids {
-                let names = removal_state.index.references_of_image(&image_id);
+                let names = removal.index.references_of_image(&image_id);
                 let is_tagged = names.iter().any(|name| name.digest().is_none());
                 if (is_tagged && !include_tagged) || !is_selected(&image_id) {
                     continue;
                 }
-                match removal_state.deletion_conflict(&image_id) {
+                match removal.deletion_conflict(&image_id) {
                     None => {
-                        names.iter().for_each(|name| removal_state.untag(name));
-                        removal_state.delete(&image_id);
+                        names.iter().for_each(|name| removal.untag(name));
+                        removal.delete(&image_id);
                     }
                     Some(StoreError::Pinned { .. }) => {}
                     // As in Docker, an image that a container uses keeps the last of its tags.
@@ -99,7 +99,7 @@ impl ImageStore {
                         let mut tags: Vec<&Reference> = names.iter().filter(|name| name.digest().is_none()).collect();
                         tags.sort_by_cached_key(|tag| tag.canonical());
                         tags.pop();
-                        tags.into_iter().for_each(|tag| removal_state.untag(tag));
+                        tags.into_iter().for_each(|tag| removal.untag(tag));
                     }
                 }
             }
@@ -146,7 +146,7 @@ impl ImageStore {
         let index = self.read_index()?;
         let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
         let protected_images = gc_roots.images.clone();
-        let mut removal_state = Removal {
+        let mut removal = Removal {
             index,
             protected: protected_images,
             is_leased: &is_leased,
@@ -154,9 +154,9 @@ impl ImageStore {
             force,
             done: Vec::new(),
         };
-        select_removals(self, &mut removal_state)?;
-        self.write_index(&removal_state.index)?;
-        let garbage = self.collect_garbage(&removal_state.index, &gc_roots, stale_work_dirs)?;
+        select_removals(self, &mut removal)?;
+        self.write_index(&removal.index)?;
+        let garbage = self.collect_garbage(&removal.index, &gc_roots, stale_work_dirs)?;
         drop(lock);
         garbage.delete();
         // Preallocate disk space for the next rewrite of `index.json`, so that images can still be removed on a full disk. Do this now,
@@ -165,7 +165,7 @@ impl ImageStore {
             reserve(&self.index_path(), usize::try_from(metadata.len()).unwrap_or_default());
         }
         let deleted_layers = garbage.layers.iter().map(|layer| Removed::Deleted(layer.to_string()));
-        Ok(removal_state.done.into_iter().chain(deleted_layers).collect())
+        Ok(removal.done.into_iter().chain(deleted_layers).collect())
     }
 
     /// Removes the work directories of dead processes. Cheap if there are none.

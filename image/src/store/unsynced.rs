@@ -19,7 +19,7 @@ use super::{ImageRecord, ImageStore};
 use crate::digest::ImageId;
 use crate::reference::Reference;
 
-/// Identifies a version of the image list: every change replaces a file.
+/// Identifies a version of the image list. Every change replaces `index.json` or `fresh.json`, and so changes this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexVersion {
     durable: Option<FileStamp>,

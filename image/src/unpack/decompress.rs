@@ -44,7 +44,7 @@ pub(crate) fn chunk_channel() -> (ChunkSender, ChunkReader) {
 pub(crate) enum Decoded {
     /// The whole layer was decompressed, and has this digest.
     Complete(Digest),
-    /// The layer was not compressed, so the archive's digest is that of the stream.
+    /// The layer was not compressed and was not hashed here. Its diff ID is the digest of the stream.
     Plain,
     /// The reader stopped after an error.
     Abandoned,

@@ -421,7 +421,7 @@ fn write_error(operation: &'static str, entry: &Entry, errno: Errno) -> UnpackEr
     UnpackError::Write { operation, entry: display_name(&entry.path), source: explain_unmapped_owner(entry, errno) }
 }
 
-/// The kernel returns only EINVAL for an owner that is not mapped in the user namespace; this explains it.
+/// Replaces `EINVAL` with an explanation if the entry's owner is not mapped in the user namespace. The kernel gives no other hint.
 fn explain_unmapped_owner(entry: &Entry, errno: Errno) -> io::Error {
     let is_mapped = |(uid, gid)| IdMap::of_users().contains(uid) && IdMap::of_groups().contains(gid);
     if errno != Errno::INVAL || entry.owner().is_ok_and(is_mapped) {
@@ -504,8 +504,8 @@ fn apply_metadata(file: BorrowedFd<'_>, entry: &Entry, owners: Owners) -> Result
     })
 }
 
-/// Which extended attributes an image may set. The others affect the host, not the container: `trusted.overlay.*` would
-/// expose other host directories, and labels are set at mount time.
+/// Whether an image may set this extended attribute. Other attributes affect the host, not the container: `trusted.overlay.*` would expose
+/// other host directories, and security labels are set at mount time.
 fn is_allowed_xattr(name: &[u8]) -> bool {
     let is_in_allowlist =
         name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_");

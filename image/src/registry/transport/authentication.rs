@@ -103,7 +103,7 @@ impl Transport {
         let service = service.map(|service| ("service", service));
         if let Some(token) = self.credentials.as_ref().and_then(|credentials| credentials.identity_token.as_deref()) {
             let response = self.post_refresh_token(&server, token, service, &scopes.join(" ")).await?;
-            // A server without OAuth2 only knows GET.
+            // A token server without OAuth2 support accepts only GET, so fall back to GET after a 404 or 405.
             if !matches!(response.status().as_u16(), 404 | 405) {
                 return self.read_token(&Method::POST, response).await;
             }
