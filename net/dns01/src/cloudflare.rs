@@ -28,7 +28,7 @@ const DETAIL_CHARS_MAX: usize = 200;
 pub(crate) struct Cloudflare {
     url: Url,
     token: String,
-    /// An explicit zone ID, for API tokens that may not list zones.
+    /// An explicit zone ID, for API tokens that lack permission to list zones.
     zone_id: Option<String>,
 }
 

@@ -28,7 +28,7 @@ impl<'a> Endpoint<'a> {
         Ok(Self { title: provider_name, base: base_url, client })
     }
 
-    /// `path` is appended to that of the base URL.
+    /// Builds a request whose URL is the base URL with `path` appended.
     pub(crate) fn request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> RequestBuilder {
         let mut url = self.base.clone();
         if let Ok(mut segments) = url.path_segments_mut() {

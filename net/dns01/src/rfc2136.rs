@@ -102,7 +102,7 @@ fn parse_server(text: &str) -> Option<Server> {
 fn update_message(zone: &Name, change: Change, name: &Name, value: &str) -> Message {
     let mut record = Record::from_rdata(name.clone(), TTL_SECONDS, RData::TXT(TXT::new(vec![value.to_owned()])));
     if change == Change::Remove {
-        // RFC 2136, section 2.5.4: deletes one record of a set.
+        // Class NONE with TTL 0 deletes one record from a record set (RFC 2136, section 2.5.4).
         (record.dns_class, record.ttl) = (DNSClass::NONE, 0);
     }
     let mut message = query(zone, RecordType::SOA);

@@ -47,7 +47,8 @@ pub(crate) fn query(name: &Name, record_type: RecordType) -> Message {
     message
 }
 
-/// Uses TCP if UDP fails or its reply is truncated. The server may therefore receive the request several times.
+/// Sends a request over UDP, and then over TCP if UDP fails or the reply is truncated. The server may therefore receive the request several
+/// times.
 pub(crate) async fn exchange(server: SocketAddr, request: &Message) -> io::Result<Reply> {
     let bytes = request.to_vec().map_err(io::Error::other)?;
     match over_udp(server, request, &bytes).await {
@@ -92,7 +93,7 @@ async fn over_tcp(server: SocketAddr, request: &Message, bytes: &[u8]) -> io::Re
     decode(request, bytes).ok_or_else(|| io::Error::other("its reply is malformed"))
 }
 
-/// `None` unless the bytes are a reply to `request`.
+/// Decodes a DNS message; `None` unless it is a reply to `request`.
 fn decode(request: &Message, bytes: Vec<u8>) -> Option<Reply> {
     let reply = Reply { message: Message::from_vec(&bytes).ok()?, bytes };
     let message = &reply.message;
