@@ -29,7 +29,7 @@ impl Proxies {
         };
         let parse_proxy = |name: &str| {
             let Some(text) = read_variable(name) else { return Ok(None) };
-            // In Go, socks5 lets the proxy resolve names.
+            // In Go, `socks5://` lets the proxy resolve host names. In reqwest, that is `socks5h://`.
             let text = text.trim().replacen("socks5://", "socks5h://", 1);
             let url = Url::parse(&if text.contains("://") { text } else { format!("http://{text}") });
             // The proxy URL may contain a password, so the error does not show it.

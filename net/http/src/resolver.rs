@@ -47,9 +47,8 @@ pub enum AddressScope {
 }
 
 impl AddressScope {
-    /// Returns the IP addresses allowed for host names in an HTTP response, such as a redirect, based on the address that the response came
-    /// from. Other DNS records of the responding server are not considered, because its own name server can change them on each query (DNS
-    /// rebinding).
+    /// Returns the scope for host names in an HTTP response, such as a redirect, based on the address that the response came from. Other
+    /// DNS records of the responding server are not considered, because its own name server can change them on each query (DNS rebinding).
     pub fn for_response_from(address: Option<SocketAddr>) -> AddressScope {
         match address.map(|address| address.ip()) {
             // A cloud metadata address is only contacted if the user chose it. Do not restrict its responses, because they may redirect to
@@ -207,7 +206,7 @@ async fn query_a_and_aaaa(servers: &[SocketAddr], name: &str) -> io::Result<Vec<
     }
 }
 
-/// Some name servers drop AAAA queries, so IPv4 addresses wait only briefly for that answer.
+/// Awaits the AAAA response, but only briefly if the A query has returned addresses, because some name servers drop AAAA queries.
 async fn await_aaaa_response(
     a_result: &io::Result<Vec<IpAddr>>,
     aaaa_query: impl Future<Output = io::Result<Vec<IpAddr>>>,
@@ -274,7 +273,7 @@ async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let socket = UdpSocket::bind(bind_address).await?;
-    // Connected, so that only the server's answers arrive.
+    // Connect the socket, so that it receives datagrams only from this server.
     socket.connect(server).await?;
     socket.send(request).await?;
     with_answer_timeout(async {
