@@ -1,4 +1,4 @@
-//! Response bodies. A task's is streamed.
+//! Response bodies. A body that comes from a task is streamed.
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! A client's stream, as hyper or h2 gets it.
+//! The wrapper around a client's TCP or TLS stream that hyper or h2 reads and writes.
 //!
 //! - Input passes through a [`Scanner`].
 //! - Over HTTP/1, interim responses are written between hyper's messages.
@@ -94,7 +94,7 @@ pub(crate) struct ClientStream {
 }
 
 impl ClientStream {
-    /// Reads until the version of HTTP is known.
+    /// Wraps a client's stream, reading from it until the HTTP version is known.
     pub(crate) async fn open(mut stream: Box<dyn Stream>, connection: Arc<Connection>) -> io::Result<Self> {
         let mut initial_bytes = Vec::with_capacity(FIRST_READ_BYTES);
         while initial_bytes.len() < PREFACE.len() && PREFACE.starts_with(&initial_bytes) {

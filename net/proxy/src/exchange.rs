@@ -1,4 +1,5 @@
-//! One request with its response. Both bodies hold it; when the last one ends, it is counted and logged.
+//! The state of one request and its response. Both bodies hold a reference to it. When the last body ends, the request is counted and
+//! logged.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;

@@ -31,7 +31,7 @@ const MAX_SENDS: usize = 3;
 /// The maximum number of times that a request is handed to a connection, including attempts that leave it unprocessed.
 const MAX_ATTEMPTS: usize = 6;
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A body of this size fits into any receive window.
+/// The maximum size of a request body that is assumed to fit into any server's TCP receive window.
 const SHORT_BODY_BYTES: u64 = 16 << 10;
 
 const BUSY: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "The service has too many requests in progress.\n");
@@ -77,12 +77,12 @@ pub(crate) async fn forward(
             return Err(if tried_backends.is_empty() { NO_TASK } else { Refusal::NO_RESPONSE });
         };
         http_exchange.progress().task = Some(backend.id.clone());
-        // After one pooled connection has failed, the others are suspect too.
+        // Use a pooled connection only for the first attempt. After one has failed, the others may be stale too.
         let pooled_connection = if attempts == 0 { backend.reuse(connection_kind, is_repeatable) } else { None };
         let is_new_connection = pooled_connection.is_none();
         let mut connection_lease = match pooled_connection {
             Some(connection_lease) => connection_lease,
-            // Boxed, since the future is large and rarely needed.
+            // Box the future, because it is large and rarely needed.
             None => match Box::pin(backend.connect(connection_kind, &state.dialer)).await {
                 Ok(connection_lease) => connection_lease,
                 Err(error) => {
@@ -167,7 +167,7 @@ fn has_unknown_coding(header_map: &HeaderMap) -> bool {
         .any(|coding| !["chunked", "identity", ""].iter().any(|known| coding.eq_ignore_ascii_case(known)))
 }
 
-/// Converts the request to the backend's version of HTTP.
+/// Converts the request to the backend's version of HTTP, and returns the kind of connection that it needs.
 fn convert(request: &mut Request<RequestBody>, destination: &Destination) -> Result<Kind, Refusal> {
     let is_upgrade = request.headers().contains_key(UPGRADE);
     // The framing headers are always the proxy's own, so they cannot disagree with the body.

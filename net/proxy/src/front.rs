@@ -1,4 +1,5 @@
-//! Determines a request's client and scheme, and writes the forwarding headers. Only a trusted front can influence them.
+//! Determines a request's client and scheme, and writes the forwarding headers. Only a trusted front proxy, such as a CDN or load balancer,
+//! can influence them.
 //!
 //! The host is always taken from the `Host` header. CDNs apply their rules to that header, and pass a client's `X-Forwarded-Host` through
 //! unchanged.

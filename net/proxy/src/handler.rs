@@ -49,13 +49,13 @@ pub(crate) async fn handle(
     let (version, is_head_request) = (request_head.version, request_head.method == Method::HEAD);
     let mut request_origin = Origin::of_peer(&connection);
     // Do not keep a reference to the routing tables while the request runs, which may take hours.
-    let (log_entry, route_selection) = {
+    let (access_log_fields, route_selection) = {
         let routing_tables = connection.state.tables();
-        let log_entry = routing_tables
+        let access_log_fields = routing_tables
             .settings
             .access_log
             .then(|| (request_head.method.clone(), request_head.headers.get(HOST).cloned(), request_head.uri.clone()));
-        (log_entry, select(&mut request_head, &mut request_origin, &connection, &routing_tables))
+        (access_log_fields, select(&mut request_head, &mut request_origin, &connection, &routing_tables))
     };
     let is_malformed = matches!(route_selection, Err(Refusal(StatusCode::BAD_REQUEST, _)));
     let route = if let Ok(Selection::Route { selected: selected_route, .. }) = &route_selection {
@@ -63,11 +63,11 @@ pub(crate) async fn handle(
     } else {
         None
     };
-    let log_entry = log_entry.filter(|_| !matches!(route_selection, Ok(Selection::Health)));
-    let http_exchange = Exchange::begin(connection, request_origin, route, log_entry);
+    let access_log_fields = access_log_fields.filter(|_| !matches!(route_selection, Ok(Selection::Health)));
+    let http_exchange = Exchange::begin(connection, request_origin, route, access_log_fields);
     let mut response = match route_selection {
         Ok(Selection::Route { host, selected: selected_route }) => {
-            let middleware_call = Call {
+            let call = Call {
                 head: request_head,
                 body: RequestBody::new(incoming_body, &http_exchange),
                 host,
@@ -76,7 +76,7 @@ pub(crate) async fn handle(
             let mut response_edits = Vec::new();
             let response = tokio::select! {
                 biased;
-                response = serve_route(middleware_call, &selected_route, &mut response_edits) => response,
+                response = serve_route(call, &selected_route, &mut response_edits) => response,
                 () = http_exchange.idle() => TIMED_OUT.into(),
             };
             middleware::finish(response_edits, response, &http_exchange).await
@@ -113,7 +113,8 @@ fn health_response() -> Response<ResponseBody> {
     response
 }
 
-/// Sets `origin` as soon as it is known, so that refusals are logged with their client.
+/// Validates the request and selects its route or built-in response. Sets `origin` as soon as it is known, so that a refused request is
+/// logged with its client's address.
 fn select(
     request_head: &mut Parts,
     origin: &mut Origin,
@@ -164,12 +165,12 @@ fn select(
 }
 
 async fn serve_route<'a>(
-    mut request_context: Call<'_>,
+    mut call: Call<'_>,
     route_selection: &'a Selected,
     edits: &mut Vec<ResponseEdit<'a>>,
 ) -> Response<ResponseBody> {
     let Selected { route, needs_https, limited_by } = route_selection;
-    let http_exchange = request_context.exchange;
+    let http_exchange = call.exchange;
     let middlewares = match &route.steps {
         Ok(middlewares) => middlewares,
         Err(error) => {
@@ -181,22 +182,22 @@ async fn serve_route<'a>(
         return Refusal::NO_ROUTE.into();
     }
     if *needs_https || (http_exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
-        // Redirect to HTTPS only if the client can get a certificate for this host. That is assumed for a request from a trusted load
+        // Redirect to HTTPS only if this host has a certificate or is going to get one. That is assumed for a request from a trusted load
         // balancer or CDN, which terminates TLS with its own certificates.
         if http_exchange.origin.is_trusted
-            || http_exchange.connection.state.tables().may_serve_https(&request_context.host.name)
+            || http_exchange.connection.state.tables().may_serve_https(&call.host.name)
         {
-            return middleware::redirect_to_https(&request_context, None, true);
+            return middleware::redirect_to_https(&call, None, true);
         }
         http_exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());
         return NO_CERTIFICATE.into();
     }
-    let upgrade_protocol = request::requested_upgrade(&request_context.head);
-    request::rewrite_headers(&mut request_context.head, &request_context.host);
+    let upgrade_protocol = request::requested_upgrade(&call.head);
+    request::rewrite_headers(&mut call.head, &call.host);
     let inherited_limits = Vec::from_iter(limited_by.iter().flat_map(|limiting_route| limiting_route.limits()));
-    match middleware::run(inherited_limits.into_iter().chain(middlewares), &mut request_context, edits).await {
+    match middleware::run(inherited_limits.into_iter().chain(middlewares), &mut call, edits).await {
         Some(response) => response,
-        None => send_to_task(request_context, upgrade_protocol, route).await.unwrap_or_else(Response::from),
+        None => send_to_task(call, upgrade_protocol, route).await.unwrap_or_else(Response::from),
     }
 }
 
@@ -210,7 +211,7 @@ async fn send_to_task(
     if let (true, Some((_, port))) = (route.task_as_host, &route.target) {
         request_head.extensions.insert(TaskAsHost(*port));
     }
-    let client = upgrade_protocol.and_then(|protocol| {
+    let client_upgrade = upgrade_protocol.and_then(|protocol| {
         request_head.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         request_head.headers.insert(UPGRADE, protocol);
         request_head.extensions.remove::<OnUpgrade>()
@@ -218,7 +219,7 @@ async fn send_to_task(
     let mut response =
         forward(Request::from_parts(request_head, body), destination, route.sticky.as_ref(), http_exchange).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        tunnel::start(client.ok_or(Refusal::NO_RESPONSE)?, &mut response, http_exchange.clone());
+        tunnel::start(client_upgrade.ok_or(Refusal::NO_RESPONSE)?, &mut response, http_exchange.clone());
     }
     Ok(response)
 }

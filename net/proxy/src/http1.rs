@@ -24,7 +24,7 @@ use crate::limits::HEADER_BYTES;
 /// The maximum number of headers in a request or response. hyper allocates memory for this many for each message.
 pub(crate) const MAX_HEADERS: usize = 256;
 
-/// Returns when the connection has ended or was upgraded. After `close_signal`, it takes no further request.
+/// Serves an HTTP/1 connection until it ends or is upgraded. After `close_signal` resolves, no further request is accepted.
 pub(crate) async fn serve(
     stream: ClientStream,
     connection: &Arc<Connection>,

@@ -28,7 +28,7 @@ impl Incoming {
         Self { source: Source::Http1(body), expectation: None }
     }
 
-    /// h2 resets a stream whose data disagrees with its `Content-Length`.
+    /// Wraps an HTTP/2 stream. Its `Content-Length` can be trusted, because h2 resets a stream whose data has another length.
     pub(crate) fn http2(stream: RecvStream, headers: &HeaderMap) -> Self {
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let remaining_bytes = length.or_else(|| stream.is_end_stream().then_some(0));

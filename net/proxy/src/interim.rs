@@ -58,7 +58,8 @@ impl InterimReceiver {
             {
                 request.body_mut().expectation = Some(sender.clone());
             }
-            // nginx before 1.29 takes a 102 or 103 for the final response, and the final one for its body.
+            // Do not relay interim responses to an HTTP/1.1 proxy: nginx before 1.29 mistakes a 102 or 103 for the final response, and the
+            // final response for its body.
             let is_proxied = || PROXY_HEADERS.iter().any(|name| request.headers().contains_key(name));
             if request.version() == Version::HTTP_2 || !is_proxied() {
                 request.extensions_mut().insert(sender);

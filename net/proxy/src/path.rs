@@ -1,4 +1,5 @@
-//! The ways in which servers read one path. A request must not select one route here and mean another to the task.
+//! The different ways in which servers interpret a request path. A path must not select one route in the proxy and mean a different path to
+//! the task.
 
 use std::borrow::Cow;
 
@@ -11,7 +12,7 @@ use crate::refusal::Refusal;
 /// restricted routes. This bounds the work for each request.
 const READINGS_MAX: usize = 64;
 
-/// Other splits of a normalised path into segments: some servers decode `%2F`, take `%5C` for `/`, or drop `;parameters`.
+/// Other ways to split a normalised path into segments: some servers decode `%2F`, treat `%5C` as `/`, or drop `;parameters`.
 pub(crate) fn other_readings(path: &str) -> Vec<String> {
     if !path.bytes().any(|byte| matches!(byte, b'%' | b';')) {
         return Vec::new();
@@ -77,7 +78,7 @@ pub(crate) fn fold(path: &str) -> Cow<'_, str> {
     if !path.bytes().any(|byte| !byte.is_ascii() || byte.is_ascii_uppercase()) {
         return Cow::Borrowed(path);
     }
-    // Some servers compare in upper case, where `ſ` is `S`. Java takes `İ` for `i`.
+    // Some servers compare in upper case, where `ſ` becomes `S`. Java treats `İ` as `i`.
     Cow::Owned(path.replace('İ', "i").to_lowercase().to_uppercase().to_ascii_lowercase())
 }
 

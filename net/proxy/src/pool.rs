@@ -186,7 +186,7 @@ impl Backend {
         lock(&self.pool).avoided_until = Some(Instant::now() + avoid_for);
     }
 
-    /// An open connection, if there is one.
+    /// Takes a reusable connection of this kind from the pool, if there is one.
     pub(crate) fn reuse(self: &Arc<Self>, kind: Kind, is_repeatable: bool) -> Option<Lease> {
         let mut pool = lock(&self.pool);
         let sender = if kind == Kind::Http2 {
@@ -196,14 +196,14 @@ impl Backend {
             *last_used = Instant::now();
             Sender::Http2(sender.clone())
         } else {
-            let index = pool.idle.iter().rposition(|(sender, its_kind, _)| *its_kind == kind && sender.is_ready())?;
+            let index = pool.idle.iter().rposition(|(sender, idle_kind, _)| *idle_kind == kind && sender.is_ready())?;
             let (sender, _, idle_since) = pool.idle.remove(index);
             (is_repeatable || idle_since.elapsed() < FRESH).then_some(Sender::Http1(sender))?
         };
         Some(Lease { backend: self.clone(), kind, sender, upload: None })
     }
 
-    /// A new connection.
+    /// Opens a new connection to the backend.
     pub(crate) async fn connect(self: &Arc<Self>, kind: Kind, dialer: &Dialer) -> io::Result<Lease> {
         let sender = tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer)).await??;
         let mut pool = lock(&self.pool);
@@ -218,7 +218,7 @@ impl Backend {
     pub(crate) async fn probe(self: Arc<Self>, dialer: &Dialer) -> io::Result<()> {
         let dial_with_timeout = |kind| tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer));
         match dial_with_timeout(Kind::Short).await? {
-            // Some gRPC servers speak HTTP/2 only.
+            // Try HTTP/2 too, because some gRPC servers speak nothing else.
             Err(error) if is_protocol_refused(&error) => dial_with_timeout(Kind::Http2).await?.map(drop),
             connect_result => connect_result.map(drop),
         }

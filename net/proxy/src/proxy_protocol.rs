@@ -13,8 +13,8 @@ const V2_START: &[u8] = b"\r\n\r\n\0\r";
 const V1_MAX_BYTES: usize = 107;
 const V2_FIXED_BYTES: usize = 16;
 
-/// Consumes the header, and nothing else. Returns the client's address and the port that it connected to; `None` if there is no
-/// header, or if it is that of a health check.
+/// Reads the PROXY protocol header, and no bytes after it. Returns the client's address and the port that it connected to; `None` if there
+/// is no header, or if the header names no TCP client, as for a health check.
 pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
     let mut peek_buffer = [0; V1_MAX_BYTES];
     loop {

@@ -103,12 +103,13 @@ pub(crate) fn rewrite_headers(head: &mut Parts, host: &Host) {
     let header_map = &mut head.headers;
     let accepts_trailers = has_token(header_map, TE, "trailers");
     headers::remove_hop_by_hop(header_map);
-    // `forward` adds `Expect` again if the client still waits. CGI would turn `Proxy` into HTTP_PROXY.
+    // `forward` adds `Expect` again if the client is still waiting for `100 Continue`. A CGI server would turn `Proxy` into the
+    // `HTTP_PROXY` environment variable.
     headers::remove_where(header_map, |name| matches!(name, "expect" | "proxy" | "trailer"));
     if accepts_trailers {
         header_map.insert(TE, HeaderValue::from_static("trailers"));
     }
-    // HTTP/2 splits cookies (RFC 9113, section 8.2.3).
+    // Join the `Cookie` headers, which HTTP/2 clients may split (RFC 9113, section 8.2.3).
     if header_map.get_all(COOKIE).iter().nth(1).is_some() {
         let cookies: Vec<&[u8]> = header_map.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
         if let Ok(joined_cookies) = cookies.join(&b"; "[..]).try_into() {

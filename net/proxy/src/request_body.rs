@@ -17,11 +17,11 @@ use crate::exchange::Exchange;
 use crate::incoming::Incoming;
 use crate::refusal::Refusal;
 
-/// How long a task has to answer `Expect: 100-continue`. Some never do.
+/// How long a task has to answer `Expect: 100-continue` before the body is sent anyway. Some servers never answer.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request that probably has no body waits for the end of its stream.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// The most that is recorded of a streamed body, to send it again.
+/// The maximum number of bytes of a streamed body that are recorded for a retry.
 const REPLAY_BYTES: usize = 256 << 10;
 
 const BROKEN_BODY: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body is incomplete or malformed.\n");
@@ -133,7 +133,7 @@ impl RequestBody {
         Some(self)
     }
 
-    /// The client's next data, which is never empty.
+    /// Polls for the next non-empty chunk of the client's body; `None` at its end.
     fn poll_source(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
         while let Some(source) = &mut self.source {
             let data = ready!(source.poll_data(context)).inspect_err(|refusal| {

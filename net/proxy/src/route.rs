@@ -34,12 +34,12 @@ pub(crate) struct CompiledRoute {
     /// Detects requests that would bypass this route with an equivalent path, such as `/ADMIN` for `/admin`. `None` if the route has no
     /// restrictions to bypass.
     pub guard: Option<Guard>,
-    /// A router of Traefik for HTTP only, which may rely on a redirect in Traefik's own configuration.
+    /// The route is a Traefik router for plain HTTP only, which may rely on a redirect in Traefik's own configuration.
     pub is_http_router: bool,
-    /// A middleware redirects every HTTP request.
+    /// A middleware redirects every HTTP request to HTTPS.
     pub redirects_to_https: bool,
     pub task_as_host: bool,
-    /// The service and its port.
+    /// The target service's ID and port.
     pub target: Option<(String, u16)>,
     /// When the route expires. Set only for a tombstone.
     expires_at: Option<Instant>,
@@ -141,7 +141,7 @@ impl CompiledRoute {
         self.may_refuse() || !self.matcher.clients.is_empty() || self.conditions.select_clients()
     }
 
-    /// The route's rate and body limits.
+    /// The route's rate, body size and concurrency limits.
     pub(crate) fn limits(&self) -> impl Iterator<Item = &Step> {
         self.steps.iter().flatten().filter(|middleware| middleware.is_limit())
     }
@@ -173,17 +173,17 @@ impl CompiledRoute {
     }
 
     /// Checks the route's match conditions that the index by host and path prefix has not checked already.
-    pub(crate) fn matches(&self, route_query: Lookup<'_>) -> bool {
-        let Some(path_suffix) = route_query.path.strip_prefix(self.path_prefix()) else { return false };
+    pub(crate) fn matches(&self, lookup: Lookup<'_>) -> bool {
+        let Some(path_suffix) = lookup.path.strip_prefix(self.path_prefix()) else { return false };
         let path_matches = match self.matcher.path {
             PathMatch::Segments(_) => path_suffix.is_empty() || path_suffix.starts_with('/'),
             PathMatch::Exact(_) => path_suffix.is_empty(),
-            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(route_query.path)),
+            _ => self.path_regex.as_ref().is_none_or(|regex| regex.is_match(lookup.path)),
         };
         path_matches
-            && self.matches_connection(route_query)
-            && self.matches_host(route_query.host)
-            && self.conditions.match_location(route_query)
+            && self.matches_connection(lookup)
+            && self.matches_host(lookup.host)
+            && self.conditions.match_location(lookup)
     }
 
     /// Checks everything but the host and the path.
@@ -200,12 +200,12 @@ impl CompiledRoute {
 
     /// Checks whether a backend could treat the request's host and path as those of this restricted route, and returns how they differ,
     /// such as in case or by a trailing slash. Returns `None` if it could not, or if the route has no `guard`.
-    pub(crate) fn compare(&self, route_query: Lookup<'_>, folded_path: &str) -> Option<Difference> {
+    pub(crate) fn compare(&self, lookup: Lookup<'_>, folded_path: &str) -> Option<Difference> {
         let has_host = |bypass_guard: &&Guard| {
-            self.matches_host(route_query.host) || bypass_guard.matches_host_ignoring_case(route_query.host)
+            self.matches_host(lookup.host) || bypass_guard.matches_host_ignoring_case(lookup.host)
         };
-        let path_difference = self.guard.as_ref().filter(has_host)?.compare(route_query.path, folded_path)?;
-        Some(path_difference.max(self.conditions.compare(route_query, folded_path)?))
+        let path_difference = self.guard.as_ref().filter(has_host)?.compare(lookup.path, folded_path)?;
+        Some(path_difference.max(self.conditions.compare(lookup, folded_path)?))
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct Router {
 
 pub(crate) struct Selected {
     pub route: Arc<CompiledRoute>,
-    /// The request is redirected, although the route is for HTTP.
+    /// The request must be redirected to HTTPS, although the selected route serves plain HTTP.
     pub needs_https: bool,
     /// Other routes whose rate, body size and concurrency limits also apply to the request. They would have matched it over HTTPS, or with
     /// an equivalent form of its host or path.
@@ -55,7 +55,7 @@ impl Router {
         }
     }
 
-    /// The route of a request with a normalised path.
+    /// Selects the route for a request. The path in `lookup` must be normalised.
     pub(crate) fn select(&self, lookup: Lookup<'_>) -> Result<Selected, Refusal> {
         let mut selection = self.select_by_path(lookup)?;
         if selection.route.is_http_router && !self.guarded.is_empty() {
@@ -119,7 +119,7 @@ impl Router {
             .or(Some(route))
     }
 
-    /// Keeps `/public/..%2Fadmin` and `/ADMIN` from avoiding the authentication of `/admin`.
+    /// Selects the route by path, and keeps `/public/..%2Fadmin` and `/ADMIN` from bypassing the authentication of `/admin`.
     fn select_by_path(&self, lookup: Lookup<'_>) -> Result<Selected, Refusal> {
         let route = self.find(lookup).ok_or(Refusal::NO_ROUTE)?;
         if !other_readings(lookup.path).iter().all(|path| self.leads_to(Lookup { path, ..lookup }, route)) {
@@ -150,14 +150,14 @@ impl Router {
 
     /// Rejects a request that evades a negated path rule of `route` with an equivalent path, such as `/ADMIN` for
     /// ``!PathPrefix(`/admin`)``. The request is allowed if the route that serves `/admin` is no more restricted than `route`.
-    fn check_exclusions(&self, route_query: Lookup<'_>, route: &CompiledRoute) -> Result<(), Refusal> {
+    fn check_exclusions(&self, lookup: Lookup<'_>, route: &CompiledRoute) -> Result<(), Refusal> {
         if route.conditions.paths().next().is_none() || route.destination.is_none() {
             return Ok(());
         }
-        for path_variant in all_readings(route_query.path)? {
+        for path_variant in all_readings(lookup.path)? {
             for path in route.conditions.excluded_spellings(&path_variant) {
                 if !self
-                    .find(Lookup { path: &path, ..route_query })
+                    .find(Lookup { path: &path, ..lookup })
                     .is_some_and(|other_route| route.covers(other_route))
                 {
                     return Err(Refusal::BAD_PATH);
@@ -219,9 +219,9 @@ impl Router {
         Ok(())
     }
 
-    fn has_successor(&self, route_query: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
+    fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
         self.routes
-            .candidates(route_query.host, tombstone.path_prefix())
+            .candidates(lookup.host, tombstone.path_prefix())
             .any(|route| route.matcher == tombstone.matcher)
     }
 

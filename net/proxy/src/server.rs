@@ -167,7 +167,7 @@ impl Server {
         Ok(())
     }
 
-    /// Failures before the first request are routine on the internet, and not logged.
+    /// Serves one client connection. Failures before the first request are routine on the internet, so they are not logged.
     async fn serve_client(
         self: Arc<Self>,
         mut stream: TcpStream,
@@ -180,29 +180,29 @@ impl Server {
             addresses =
                 timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(addresses);
         }
-        let reset_guard = ResetOnAbort::default();
+        let reset_on_abort = ResetOnAbort::default();
         let stream: Box<dyn Stream> = match scheme {
-            Scheme::Http => Box::new(ClientSocket::new(stream, &reset_guard)),
+            Scheme::Http => Box::new(ClientSocket::new(stream, &reset_on_abort)),
             Scheme::Https => {
                 let acceptor = self.tls.acceptor(|| Some(stream.local_addr().ok()?.ip().to_canonical()));
                 let stream =
-                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset_guard))).await.ok()?.ok()?;
+                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset_on_abort))).await.ok()?.ok()?;
                 // An ACME TLS-ALPN-01 challenge is answered by the TLS handshake alone, so no HTTP is served afterwards.
                 (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
             }
         };
         let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
         let stream = timeout_at(deadline, ClientStream::open(stream, connection.clone())).await.ok()?.ok()?;
-        self.serve_requests(stream, &connection, reset_guard).await;
+        self.serve_requests(stream, &connection, reset_on_abort).await;
         Some(())
     }
 
-    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset_guard: ResetOnAbort) {
+    async fn serve_requests(&self, stream: ClientStream, connection: &Arc<Connection>, reset_on_abort: ResetOnAbort) {
         let close_signal = Notify::new();
         let mut connection_future = if stream.is_http2() {
             http2::server::serve(stream, connection, close_signal.notified()).boxed()
         } else {
-            http1::serve(stream, connection, reset_guard, close_signal.notified()).boxed()
+            http1::serve(stream, connection, reset_on_abort, close_signal.notified()).boxed()
         };
         let mut is_closing = false;
         loop {

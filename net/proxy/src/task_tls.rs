@@ -131,7 +131,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         if let Some(trusted_roots) = &self.trust {
             let parsed_certificate = ParsedCertificate::try_from(leaf_certificate)?;
-            // OpenSSL marks a self-signed certificate as a CA, which webpki refuses as a leaf.
+            // Skip chain validation for a leaf that is itself trusted. OpenSSL marks a self-signed certificate as a CA, which webpki
+            // refuses as a leaf.
             if !trusted_roots.certificates.contains(leaf_certificate) {
                 verify_server_cert_signed_by_trust_anchor(
                     &parsed_certificate,

@@ -28,7 +28,7 @@ impl Destination {
         matches!(self.upstream.mirrored, Some((_, Transport::IngressTls(_))))
     }
 
-    /// Over TLS, only gRPC calls use HTTP/2.
+    /// The protocol for a request to this destination. A gRPC call to a task that speaks TLS always uses HTTP/2.
     pub(crate) fn protocol_for(&self, request: &HeaderMap) -> Protocol {
         if self.is_tls() && is_grpc(request) { Protocol::H2c } else { self.protocol }
     }
@@ -55,7 +55,8 @@ impl Upstreams {
         self.0.entry((key, None)).or_default().clone()
     }
 
-    /// Each choice of TLS options has its own connections, so that no route uses one that was verified less strictly.
+    /// Returns the upstream for a key and TLS options. Each set of TLS options has its own connections, so that no route reuses a
+    /// connection that was verified less strictly.
     fn get_with(&mut self, upstream_key: Key, backend_tls: Option<&TaskTls>) -> Result<Arc<Upstream>, CompileError> {
         let base_upstream = self.get(upstream_key.clone());
         let Some(backend_tls) = backend_tls else { return Ok(base_upstream) };

@@ -56,7 +56,7 @@ impl Http2Connection {
         self.sender.current_max_send_streams().min(STREAMS_PER_CONNECTION as usize)
     }
 
-    /// Sends a request over HTTP/2. An upload that outlasts the response headers continues in the background, until the returned drop guard
+    /// Sends a request over HTTP/2. An upload that outlasts the response headers continues in the background. Dropping the returned guard
     /// cancels it.
     pub(crate) async fn send(
         &self,

@@ -21,7 +21,7 @@ impl BodySender {
         Self { stream, data: Bytes::new() }
     }
 
-    /// Ready when h2 has the whole body, or the stream is reset. A body's error resets it.
+    /// Sends the body. Returns `Ready` once h2 has all of it or the stream is reset. An error from the body resets the stream.
     pub(super) fn poll<B>(&mut self, body: &mut B, context: &mut Context<'_>) -> Poll<()>
     where
         B: Body<Data = Bytes, Error = BodyError> + Unpin,

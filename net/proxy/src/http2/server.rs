@@ -25,7 +25,7 @@ use crate::interim::InterimReceiver;
 use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
 use crate::{handler, headers};
 
-/// Returns when the connection and its streams have ended. After `close_signal`, it sends GOAWAY.
+/// Serves an HTTP/2 connection until it and its streams have ended. Sends GOAWAY when `close_signal` resolves.
 pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, close_signal: impl Future<Output = ()>) {
     let stream_control = stream.control();
     let handshake = Builder::new()
@@ -60,7 +60,7 @@ async fn serve_stream(request: Request<RecvStream>, mut responder: SendResponse<
     let (head, stream) = request.into_parts();
     let body = Incoming::http2(stream, &head.headers);
     let mut request = Request::from_parts(head, body);
-    let final_response = {
+    let response = {
         let interim_receiver = InterimReceiver::attach(&mut request);
         let mut response_future = pin!(handler::handle(connection, request));
         poll_fn(|context| {
@@ -68,15 +68,15 @@ async fn serve_stream(request: Request<RecvStream>, mut responder: SendResponse<
                 return Poll::Ready(None);
             }
             let result = response_future.as_mut().poll(context);
-            for final_response in interim_receiver.take(context) {
-                responder.send_informational(final_response).ok();
+            for response in interim_receiver.take(context) {
+                responder.send_informational(response).ok();
             }
             result.map(Result::ok)
         })
         .await
     };
-    if let Some(final_response) = final_response {
-        send_response(final_response, responder).await;
+    if let Some(response) = response {
+        send_response(response, responder).await;
     }
 }
 

@@ -29,9 +29,9 @@ pub(super) fn check_host(allowed_hosts: &[String], headers: &[String], call: &Ca
         .iter()
         .filter_map(|name| request_headers.get(name))
         .chain(request_headers.get(HOST))
-        .find(|allowed_host| !allowed_host.is_empty());
+        .find(|candidate| !candidate.is_empty());
     let is_allowed = host.is_some_and(|host| {
-        allowed_hosts.iter().any(|allowed_host| allowed_host.as_bytes().eq_ignore_ascii_case(host.as_bytes()))
+        allowed_hosts.iter().any(|candidate| candidate.as_bytes().eq_ignore_ascii_case(host.as_bytes()))
     });
     (!is_allowed).then(|| BAD_HOST.into())
 }

@@ -30,7 +30,7 @@ const INCOMPLETE: Refusal = Refusal(StatusCode::BAD_REQUEST, "The request's body
 pub(super) const RESPONSE_TOO_LARGE: Refusal =
     Refusal(StatusCode::INTERNAL_SERVER_ERROR, "The service's response is too large.\n");
 
-/// The bytes that all buffers of a proxy have reserved.
+/// The number of bytes that all buffers of a proxy have reserved.
 #[derive(Clone, Default)]
 pub(crate) struct BufferMemory(Arc<Mutex<Usage>>);
 

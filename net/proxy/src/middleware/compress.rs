@@ -97,7 +97,7 @@ impl GzipBody {
             match &frame {
                 Poll::Ready(Some(frame)) => encoder.write_all(frame.data_ref().map_or(&[], |data| data))?,
                 Poll::Ready(None) => encoder.try_finish()?,
-                // A streamed response must not wait in the compressor.
+                // Flush when the source has no more data ready, so that a streamed response is not held back in the compressor.
                 Poll::Pending if self.needs_flush => encoder.flush()?,
                 Poll::Pending => return Poll::Pending,
             }

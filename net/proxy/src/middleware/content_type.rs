@@ -1,4 +1,4 @@
-//! Gives a response without `Content-Type` one that fits its first bytes, after the WHATWG's MIME Sniffing standard.
+//! Detects a missing `Content-Type` from the first bytes of the response body, following the WHATWG MIME Sniffing standard.
 
 use std::sync::Arc;
 

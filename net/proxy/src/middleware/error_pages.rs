@@ -1,4 +1,4 @@
-//! Replaces an error response with a page from a service. Without that page, the client gets the original response.
+//! Replaces an error response with a page from a service. If the page cannot be fetched, the client gets the original response.
 
 use std::sync::Arc;
 use std::time::Duration;

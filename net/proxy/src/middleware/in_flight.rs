@@ -33,9 +33,9 @@ impl InFlightLimiter {
         Self { limit, keys: SourceKeys::new(source), counts: Counts::default() }
     }
 
-    pub(super) fn check(&self, request_context: &Call<'_>) -> Answer {
-        let Some(permit) = self.acquire(self.keys.key(request_context)) else { return Some(TOO_MANY.into()) };
-        request_context.exchange.progress().permits.push(permit);
+    pub(super) fn check(&self, call: &Call<'_>) -> Answer {
+        let Some(permit) = self.acquire(self.keys.key(call)) else { return Some(TOO_MANY.into()) };
+        call.exchange.progress().permits.push(permit);
         None
     }
 

@@ -37,20 +37,20 @@ struct Buckets {
 
 impl RateLimiter {
     pub(super) fn new(limit: RateLimit, source: RequestSource) -> Self {
-        let client_key_builder = SourceKeys::new(source);
+        let source_keys = SourceKeys::new(source);
         let refill_interval = Duration::from_millis(limit.period_ms) / limit.requests.max(1);
         Self {
             interval: refill_interval,
             burst: limit.burst.max(1),
-            keys: client_key_builder,
+            keys: source_keys,
             created: Instant::now(),
             buckets: Mutex::default(),
         }
     }
 
-    pub(super) fn check(&self, request_context: &Call<'_>) -> Answer {
+    pub(super) fn check(&self, call: &Call<'_>) -> Answer {
         let retry_after =
-            self.take_token(self.keys.key(request_context), request_context.exchange.started - self.created).err()?;
+            self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
         let mut response = Response::from(Refusal(StatusCode::TOO_MANY_REQUESTS, "Too many requests.\n"));
         response.headers_mut().insert(RETRY_AFTER, (retry_after.as_secs_f64().ceil() as u64).into());
         Some(response)

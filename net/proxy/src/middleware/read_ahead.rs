@@ -34,16 +34,16 @@ impl Body for ReadAhead {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> NextFrame {
-        let unpinned_self = self.get_mut();
-        if !unpinned_self.data.is_empty() {
-            unpinned_self.exchange.record_transfer(0, 0);
+        let body = self.get_mut();
+        if !body.data.is_empty() {
+            body.exchange.record_transfer(0, 0);
             return Poll::Ready(Some(Ok(Frame::data(
-                unpinned_self.data.split_to(unpinned_self.data.len().min(PIECE_BYTES)),
+                body.data.split_to(body.data.len().min(PIECE_BYTES)),
             ))));
         }
-        match &mut unpinned_self.rest {
+        match &mut body.rest {
             Some(remaining_body) => Pin::new(remaining_body).poll_frame(context),
-            None => Poll::Ready(unpinned_self.trailers.take().map(Frame::trailers).map(Ok)),
+            None => Poll::Ready(body.trailers.take().map(Frame::trailers).map(Ok)),
         }
     }
 

@@ -23,21 +23,21 @@ impl Redirector {
         Ok(Self { to: target.clone(), regex, is_permanent })
     }
 
-    pub(super) fn check(&self, request_context: &Call<'_>) -> Answer {
-        let (scheme, path) = (request_context.exchange.origin.scheme, path_and_query(&request_context.head.uri));
+    pub(super) fn check(&self, call: &Call<'_>) -> Answer {
+        let (scheme, path) = (call.exchange.origin.scheme, path_and_query(&call.head.uri));
         let location = match &self.to {
             Redirect::Https(port) => {
-                return (scheme == Scheme::Http).then(|| redirect_to_https(request_context, *port, self.is_permanent));
+                return (scheme == Scheme::Http).then(|| redirect_to_https(call, *port, self.is_permanent));
             }
             Redirect::Origin(origin) => format!("{origin}{path}"),
             Redirect::Location(location) => location.clone(),
             Redirect::Regex(rewrite) => {
-                let url = format!("{}://{}{path}", scheme.as_str(), request_context.host.header.to_str().ok()?);
+                let url = format!("{}://{}{path}", scheme.as_str(), call.host.header.to_str().ok()?);
                 Some(self.regex.as_ref()?.replace_all(&url, &rewrite.replacement).into_owned())
                     .filter(|new_url| *new_url != url)?
             }
         };
-        Some(redirect(request_context, location, self.is_permanent))
+        Some(redirect(call, location, self.is_permanent))
     }
 }
 

@@ -49,12 +49,13 @@ impl Client {
         Ok(serde_json::from_slice(&self.call(Kind::START, &ports, &descriptors, 3)?.body)?)
     }
 
-    /// Succeeds only if the threads that serve requests are running.
+    /// Fetches the proxy's status. Succeeds only if the threads that serve requests are running.
     pub fn status(&mut self) -> io::Result<Status> {
         Ok(serde_json::from_slice(&self.call(Kind::STATUS, &(), &[], 1)?.body)?)
     }
 
-    /// Returns when the update is in effect, with the reasons for the first entries that the proxy could not use.
+    /// Sends a configuration update and waits until it is in effect. Returns the first few problems with entries that the proxy could not
+    /// use.
     pub fn update(&mut self, config_update: &Update) -> io::Result<Vec<String>> {
         let timeout_multiplier = u32::try_from(1 + config_update.put.len() / ENTRIES_PER_TIMEOUT).unwrap_or(u32::MAX);
         Ok(serde_json::from_slice(&self.call(Kind::UPDATE, config_update, &[], timeout_multiplier)?.body)?)

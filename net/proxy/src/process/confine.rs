@@ -1,4 +1,4 @@
-//! Moves the proxy process to the ingress network, and takes its privileges and its access to files.
+//! Moves the proxy process to the ingress network, and drops its privileges and its access to the file system.
 
 use std::fs::{self, File};
 use std::io;
@@ -24,18 +24,19 @@ const TASK_TTL: u32 = 255;
 /// connections per second to a task that leaves closing them to the proxy.
 const INGRESS_SYSCTLS: [(&str, &str); 2] = [("tcp_tw_reuse", "1"), ("ip_local_port_range", "1024 65535")];
 
-/// Returns the limit of open files.
+/// Sets the proxy's file size, core dump and open file limits. Returns the open file limit.
 pub(super) fn set_resource_limits() -> io::Result<u64> {
     SigSet::from(Signal::SIGXFSZ).thread_block()?;
     let file_bytes = getrlimit(Resource::RLIMIT_FSIZE)?.1.min(MAX_FILE_BYTES);
     setrlimit(Resource::RLIMIT_FSIZE, file_bytes, file_bytes)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    // The hard limit may be above `fs.nr_open`.
+    // Raising the soft limit can fail, because the hard limit may be above `fs.nr_open`.
     Ok(setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).map_or(soft_limit, |()| hard_limit))
 }
 
-/// These settings are per thread, so they must be applied before any other thread starts.
+/// Sets `no_new_privs`, and clears the bounding and inheritable capability sets. These settings are per thread, so they must be applied
+/// before any other thread starts.
 pub(super) fn forbid_new_privileges() -> io::Result<()> {
     prctl::set_no_new_privs()?;
     for capability in caps::runtime::thread_all_supported() {

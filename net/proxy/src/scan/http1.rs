@@ -1,12 +1,12 @@
-//! Follows the boundaries of HTTP/1 requests. It escapes their targets, and detects a chunked request with `Content-Length`, which
-//! hyper drops without a trace.
+//! Tracks the boundaries of HTTP/1 requests. It escapes their targets, and detects a chunked request with `Content-Length`, because hyper
+//! silently drops that header.
 //!
 //! **Invariant:** the scanner never modifies a request body or the data of an upgraded connection. hyper decides where each request ends.
 //! After any input that hyper might parse differently, the scanner stops percent-escaping request targets on that connection.
 
 use super::{Step, target};
 
-/// The start of a line is enough to recognise the framing headers and a chunk's size.
+/// The number of bytes kept of each line. That is enough to recognise the framing headers and a chunk's size.
 const LINE_BYTES: usize = 64;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Follows the frames of HTTP/2. It escapes `:path`, and notices pings, which h2 answers without a trace.
+//! Tracks the boundaries of HTTP/2 frames. It escapes `:path`, and detects pings, which h2 answers without reporting them.
 //!
 //! **Invariant:** the server's HPACK dynamic table must stay identical to the client's, so a `:path` that the client adds to the table is
 //! not escaped.
