@@ -1,4 +1,5 @@
-//! Chooses the source of each host's certificate. An ACME order publishes the name, so something must ask for it.
+//! Chooses the source of each host's certificate. An ACME order makes the host name public, so a certificate is ordered only if the
+//! configuration asks for one.
 
 use std::collections::{BTreeMap, HashSet};
 

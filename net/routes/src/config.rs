@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{FrontSettings, Redacted, Route};
 
-/// The [`Certificate::host`] of the certificate for handshakes that find no other. No route has this host.
+/// The [`Certificate::host`] of the fallback certificate, which is used when no other certificate matches a handshake. No route has this
+/// host.
 pub const FALLBACK_HOST: &str = "(fallback)";
 
 /// An independently updated item of the HTTP proxy's configuration, such as the global settings or one service's routes.
@@ -51,7 +52,7 @@ pub struct Settings {
     pub https_port: u16,
     /// The load balancers whose connections may start with a PROXY protocol header.
     pub proxy_protocol_from: Vec<IpNet>,
-    /// Requests are logged.
+    /// Whether requests are written to the access log.
     pub access_log: bool,
     /// The settings for running behind a CDN or load balancer.
     #[serde(skip_serializing_if = "FrontSettings::is_default")]

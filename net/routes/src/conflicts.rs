@@ -112,7 +112,7 @@ fn prefix(matcher: &Matcher) -> Option<&str> {
     }
 }
 
-/// Whether `wide_matcher` matches every request of `narrow_matcher`, which has the same host.
+/// Whether `wide_matcher` matches every request of `narrow_matcher`, which has the same host, and takes precedence over it.
 fn shadows(wide_matcher: &Matcher, narrow_matcher: &Matcher) -> bool {
     let path_start = match &narrow_matcher.path {
         PathMatch::Exact(path) => path,

@@ -1,4 +1,4 @@
-//! Which middlewares keep clients out, and whether one route keeps out all the clients that another does.
+//! Identifies the access-control middlewares, and compares the access restrictions of two routes.
 
 use crate::{Middleware, Redirect, Route};
 

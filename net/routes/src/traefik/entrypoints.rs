@@ -157,7 +157,8 @@ impl Entrypoint {
         tls.finish()
     }
 
-    /// `key` names the destination: `to`, or `entrypoint` in Traefik 1, whose redirects are temporary by default.
+    /// Reads an entrypoint's redirect. `key` is the option that names the destination: `to`, or `entrypoint` in Traefik 1, whose redirects
+    /// are temporary by default.
     fn read_redirect(&mut self, mut section: Labels, key: &str, listeners: &BTreeMap<String, Schemes>) -> Result<()> {
         if section.is_empty() {
             return Ok(());

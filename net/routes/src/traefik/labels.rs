@@ -182,7 +182,7 @@ impl Labels {
         Ok(self.optional("", values::boolean)?.unwrap_or(!self.is_empty()))
     }
 
-    /// Removes the label of an unsupported Traefik option if it is set to its default value, so that it is not reported as an error.
+    /// Removes the label of an unsupported Traefik option if it is set to its default value, so that it is not reported.
     pub(super) fn accept_default(&mut self, key: &str, default_value: &str) {
         if self.values.get(key).is_some_and(|value| value.eq_ignore_ascii_case(default_value)) {
             self.values.remove(key);

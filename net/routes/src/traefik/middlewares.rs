@@ -1,4 +1,5 @@
-//! Traefik's middlewares. The function for a type reads the options that it knows, and the caller refuses the rest.
+//! Parses Traefik's middlewares. The function for each middleware type reads the options that it knows, and `steps` rejects any that
+//! remain.
 
 mod auth;
 mod limits;

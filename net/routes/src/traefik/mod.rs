@@ -1,4 +1,4 @@
-//! Reads Traefik's labels and configuration. A label that is not understood may restrict access, so it refuses its router.
+//! Reads Traefik's labels and configuration. A label that skep does not understand may restrict access, so its router is refused.
 
 mod configuration;
 mod entrypoints;

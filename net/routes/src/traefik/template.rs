@@ -6,7 +6,7 @@ use crate::error::{Error, Result, bail, error};
 
 const DEPTH_MAX: usize = 8;
 
-/// Traefik's form of a name: letters and digits, with one hyphen for everything between them.
+/// Normalises a name as Traefik does: keeps letters and digits, and joins each run of them to the next with one hyphen.
 pub(super) fn normalize(name: &str) -> String {
     Vec::from_iter(name.split(|c: char| !c.is_alphanumeric()).filter(|part| !part.is_empty())).join("-")
 }

@@ -41,7 +41,7 @@ impl RouterTls {
     }
 }
 
-/// The sets of TLS options in Traefik's files, each with the reason why it is refused.
+/// The named sets of TLS options in Traefik's files. A set that skep cannot enforce has the reason as its value.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct TlsOptions(BTreeMap<String, Option<Error>>);
 

@@ -49,11 +49,11 @@ fn router(service: &ServiceInput<'_>, name: &str, mut labels: Labels, config: &T
     router.is_v1 = true;
     let passes_host = router.check(frontend_labels.optional("passhostheader", values::boolean)).flatten();
     let host_header = if passes_host == Some(false) { HostHeader::Task } else { HostHeader::Client };
-    for middlewares_result in
+    for middlewares in
         [frontend_steps(frontend_labels), steps("buffering", labels.subtree("backend.buffering")), Ok(path_modifiers)]
     {
-        let middlewares_result = router.check(middlewares_result).unwrap_or_default();
-        router.steps.extend(middlewares_result);
+        let middlewares = router.check(middlewares).unwrap_or_default();
+        router.steps.extend(middlewares);
     }
     router.backend = router.check(backend(service, labels, host_header, config));
     router

@@ -144,19 +144,19 @@ impl Reader<'_> {
 fn read_extra(router: &mut Router, mut skep_labels: Labels) -> Result<()> {
     router.idle_timeout_seconds = skep_labels.optional("idle-timeout", spec::seconds)?;
     router.tls_source = skep_labels.optional("tls", |text| {
-        let certificate_source = spec::tls_source(text)?;
+        let tls_source = spec::tls_source(text)?;
         let supports_tls_source = |matcher: &Matcher| match &matcher.host {
-            HostMatch::Exact(name) => certificate_source != Tls::Acme || !values::is_address(name),
+            HostMatch::Exact(name) => tls_source != Tls::Acme || !values::is_address(name),
             HostMatch::Wildcard(_) => true,
             HostMatch::Any | HostMatch::Regex(_) => false,
         };
-        if certificate_source == Tls::Off {
+        if tls_source == Tls::Off {
             bail!("to serve only HTTP, give the router only that entrypoint");
         }
         if !router.matchers.iter().all(supports_tls_source) {
             bail!("the rule names no host for this certificate: use Host, or --proxy-fallback-cert");
         }
-        Ok(certificate_source)
+        Ok(tls_source)
     })?;
     skep_labels.finish()
 }
