@@ -13,8 +13,8 @@ const TTL_S: u32 = 5;
 
 /// Largest UDP response to a client that does not advertise a buffer size (RFC 1035, section 4.2.1).
 pub(super) const UDP_PAYLOAD_MIN: u16 = 512;
-/// Largest UDP response sent to any client. It goes over loopback; HAProxy accepts this much, and ignores the addresses
-/// in a truncated response.
+/// Largest UDP response sent to any client. Responses travel only over loopback, so they can be this large. HAProxy accepts this size, and
+/// ignores the addresses in a truncated response.
 const UDP_PAYLOAD_MAX: u16 = 8192;
 
 /// The query's transport, which limits the response size.
@@ -271,7 +271,7 @@ pub(super) fn udp_payload_limit(request: &Message) -> u16 {
     request.edns.as_ref().map_or(UDP_PAYLOAD_MIN, |edns| edns.max_payload().clamp(UDP_PAYLOAD_MIN, UDP_PAYLOAD_MAX))
 }
 
-/// FORMERR with the id of an unparsable request, so that the client need not wait; responses are never answered.
+/// Answers an unparsable request with FORMERR, so that the client need not wait. A message that is itself a response is dropped.
 fn format_error_response(request: &[u8]) -> Outcome {
     const RESPONSE_BIT: u8 = 0x80;
     match request {

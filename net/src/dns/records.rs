@@ -43,7 +43,7 @@ pub struct RecordFile {
 pub struct Answer {
     /// The addresses, in order. Empty: the name exists and has none at the moment.
     pub addresses: Vec<IpAddr>,
-    /// Whether a resolver returns the addresses in a random order.
+    /// Whether the resolver rotates the order of the addresses from one query to the next.
     #[serde(default)]
     pub shuffled: bool,
     /// The addresses for which this name is an alias rather than the primary name.

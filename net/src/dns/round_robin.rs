@@ -8,7 +8,7 @@ use super::answer::{self, Transport};
 /// The maximum number of round-robin counters; beyond it, all counters are reset.
 const COUNTERS_MAX: usize = 256;
 
-/// The number of times that each DNS question was received.
+/// A rotation counter for each DNS question and transport.
 #[derive(Debug, Default)]
 pub(super) struct RoundRobin(HashMap<(Vec<u8>, Transport), usize>);
 

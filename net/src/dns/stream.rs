@@ -74,7 +74,8 @@ impl Stream {
         Ok(sent_any_bytes)
     }
 
-    /// Reads available data, up to one message, so that a flooding client cannot exhaust memory.
+    /// Reads available data until the buffer holds as much as the largest possible message, so that a flooding client cannot exhaust
+    /// memory.
     pub(super) fn read_into_buffer(&mut self) -> std::io::Result<()> {
         let mut buffer = [0; 4096];
         while !self.is_closed && self.incoming.len() < MESSAGE_MAX {

@@ -1,4 +1,5 @@
-//! Detects firewalls that close a port on which the host itself listens. Unlike published ports, those pass the input hook.
+//! Detects firewalls that block a port on which the host itself listens. Unlike traffic to published container ports, traffic to such a
+//! port passes netfilter's input hook.
 
 use crate::kernel::netlink::{NetlinkSocket, Protocol};
 use crate::kernel::nft::foreign_chains;

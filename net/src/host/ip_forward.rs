@@ -118,8 +118,8 @@ fn switch_forwarding_off(family: Family) -> io::Result<()> {
     sysctl::write(REDIRECTS, accept_redirects.trim())
 }
 
-/// A host that enables forwarding ignores router advertisements and would lose a default route learned from one, unless
-/// its links are set to keep accepting them (`accept_ra`, see the kernel's ip-sysctl).
+/// Sets `accept_ra` to 2 on the links that accept router advertisements. Otherwise a host that enables forwarding ignores them, and would
+/// lose a default route learned from one (see the kernel's ip-sysctl).
 fn keep_router_advertisements() {
     let links = host_link_names().unwrap_or_default();
     for link in links.iter().map(String::as_str).chain(["default"]) {

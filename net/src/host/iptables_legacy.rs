@@ -28,7 +28,7 @@ impl Net {
             let marker_file = File::create_new(self.paths.firewall_warning_marker());
             marker_file.is_err_and(|failure| failure.kind() == io::ErrorKind::AlreadyExists)
         };
-        // Rootless containers are in the user's own network namespace.
+        // Do not warn in rootless mode, where containers are in the user's own network namespace.
         let should_warn = self.uplink.is_none() && blocks_forwarding() && !already_warned();
         should_warn.then(|| format!("{PROBLEM}. `{REMEDY}` lets them through"))
     }

@@ -180,7 +180,7 @@ impl Uplink {
         netns::remove(&self.namespace)
     }
 
-    /// Starts an uplink helper, if it is installed.
+    /// Starts an uplink helper and waits until it is ready. Returns false if the helper is not installed.
     fn start_helper(&self, program: &UplinkHelper) -> Result<bool> {
         let log_file = File::create(&self.log).map_err(FileError::context("create", &self.log))?;
         let mut command = Command::new(program.name);

@@ -26,7 +26,8 @@ const CURRENT_NETNS_PATH: &str = "/proc/thread-self/ns/net";
 /// Sockets opened by `work` stay in that namespace, wherever they are used afterwards.
 ///
 /// # Errors
-/// [`Error::Namespace`] if the namespace cannot be entered, [`Error::NamespaceThread`] if `work` panics.
+/// [`Error::Namespace`] if the namespace cannot be entered. [`Error::NamespaceThread`] if `work` needs a separate thread, and that thread
+/// cannot be started or panics.
 pub fn in_namespace<T: Send>(path: &Path, work: impl FnOnce() -> T + Send) -> Result<T> {
     let namespace_error = |source| Error::Namespace { operation: "enter", path: path.to_owned(), source };
     let file = File::open(path).map_err(namespace_error)?;
@@ -55,8 +56,8 @@ pub(crate) fn in_namespace_of_socket<T: Send>(
     })
 }
 
-/// Runs work that blocks on its own event loops (the routing sockets'). If the caller is inside an async runtime, where
-/// that is not allowed, it runs on another thread.
+/// Runs `work`, which blocks on the event loop of a routing socket. Blocking like that is not allowed inside an async runtime, so there
+/// `work` runs on another thread.
 pub(crate) fn outside_async_runtime<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     if tokio::runtime::Handle::try_current().is_err() {
         return work();

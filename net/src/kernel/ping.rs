@@ -66,7 +66,7 @@ pub(crate) fn ping_targets_within(
     Ok(replies)
 }
 
-/// A closed port: the target replies with port unreachable (RFC 1122, section 4.1.3.1).
+/// The UDP discard port, which is expected to be closed, so that the target replies with port unreachable (RFC 1122, section 4.1.3.1).
 const DISCARD: u16 = 9;
 
 /// Whether UDP datagrams reach none of the targets that answer pings; `None` if none answers. UDP checksums, unlike

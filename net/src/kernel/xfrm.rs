@@ -266,8 +266,8 @@ pub(crate) fn reconcile_ipsec_state(
     Ok(())
 }
 
-/// The obsolete associations in two lists: those that collide with a desired one from another source address, since the
-/// kernel identifies them by destination and SPI alone, and the rest.
+/// Splits the obsolete associations into two lists. The first has those that collide with a desired association from another source
+/// address, because the kernel identifies an association by destination and SPI alone. The second has the rest.
 fn outdated_associations(current: &IpsecState, desired: &IpsecState) -> (Vec<SaId>, Vec<SaId>) {
     let desired_keys: BTreeSet<_> = desired.associations.keys().map(|sa_id| (sa_id.to, sa_id.spi)).collect();
     let outdated_sas = current.associations.keys().copied().filter(|sa_id| !desired.associations.contains_key(sa_id));

@@ -37,8 +37,8 @@ const ROUNDS: usize = 2;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages handled per batch, so that the shim's other work is not starved.
 const BURST: usize = 64;
-/// The UDP receive buffer in bytes as the kernel counts them: a few thousand queries. With the default it drops those
-/// beyond 300.
+/// The size of the UDP receive buffer, in bytes as the kernel counts them. It holds a few thousand queries. With the default size, the
+/// kernel drops queries once about 300 are waiting.
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
 
 const TOKEN_UDP: u64 = 0;
@@ -257,10 +257,11 @@ impl Server {
 
     fn send_reply(&mut self, origin: Origin, bytes: &[u8]) {
         match origin {
-            // A client that misses the response retries.
+            // Ignore a send error, because a client that misses the response retries.
             Origin::Udp(client_address) => drop(self.udp.send_to(bytes, client_address)),
             Origin::Tcp(token) => match self.clients.get_mut(&token) {
-                // Reading from a backlogged client stops, but responses to earlier queries can still arrive.
+                // Disconnect a backlogged client instead of queueing more output. The server has stopped reading its queries, but upstream
+                // responses to earlier ones can still arrive.
                 Some(client) if client.stream.is_backlogged() => drop(self.clients.remove(&token)),
                 Some(client) => client.stream.queue_message(bytes),
                 None => {}
@@ -273,7 +274,7 @@ impl Server {
         raw_query: &[u8],
         message: Message,
         fallback_response: Option<Vec<u8>>,
-        query_client: Origin,
+        origin: Origin,
         now: Instant,
     ) {
         let servers = self.silence.order_servers_by_health(self.upstream.servers(), raw_query, now);
@@ -282,14 +283,14 @@ impl Server {
             // yet.
             let code = if self.upstream == Upstream::None { ResponseCode::NXDomain } else { ResponseCode::ServFail };
             let local_response =
-                fallback_response.unwrap_or_else(|| answer::error_response(&message, code, query_client.transport()));
-            return self.send_reply(query_client, &local_response);
+                fallback_response.unwrap_or_else(|| answer::error_response(&message, code, origin.transport()));
+            return self.send_reply(origin, &local_response);
         }
         let mut servers: Vec<_> = std::iter::repeat_n(servers, ROUNDS).flatten().collect();
         servers.reverse();
         self.try_next_upstream(
             PendingQuery {
-                origin: query_client,
+                origin,
                 raw_query: raw_query.to_vec(),
                 message,
                 servers,

@@ -138,7 +138,7 @@ pub(crate) fn set_balancing_method(
     }
 }
 
-/// Lets idle TCP connections last as long as connection tracking does, not a quarter of an hour.
+/// Raises the IPVS idle timeout of TCP connections from its default of 15 minutes to that of connection tracking.
 pub(crate) fn extend_tcp_idle_timeout(socket: &NetlinkSocket, family: u16) -> io::Result<()> {
     let mut request = new_ipvs_message(family, IPVS_CMD_SET_CONFIG);
     request.u32_attribute(IPVS_CMD_ATTR_TIMEOUT_TCP, IDLE_SECONDS);

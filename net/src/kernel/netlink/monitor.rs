@@ -1,6 +1,6 @@
-//! Netlink monitor: finds which network namespaces have changed, from the notifications that the kernel sends to one of
-//! them (netlink(7), `NETLINK_LISTEN_ALL_NSID`). It covers the namespaces that have an NSID there. A socket in each
-//! namespace would keep it alive.
+//! Netlink monitor: finds which network namespaces have changed, from the notifications that the kernel sends to one listening namespace
+//! (netlink(7), `NETLINK_LISTEN_ALL_NSID`). It covers the namespaces that have an NSID in the listening one. Opening a socket in each
+//! namespace instead would keep those namespaces alive.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};

@@ -13,8 +13,8 @@ use crate::kernel::netlink::{Message, NetlinkSocket};
 use crate::model::names::TABLE;
 use crate::model::ruleset::{Chain, Map, Ruleset, Value};
 
-/// Replaces `old_ruleset` with `new_ruleset` in the table with this digest; both may be excerpts of it. False if the whole table must
-/// be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
+/// Replaces `old_ruleset` with `new_ruleset` in the table whose current digest is `digest`. Both rulesets may be excerpts of the table.
+/// Returns false if the whole table must be replaced: the kernel rejected the change, or a difference cannot be applied incrementally.
 pub(crate) fn apply_ruleset_delta(
     socket: &NetlinkSocket,
     digest: u64,
@@ -62,9 +62,9 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
     let (old_maps, new_maps) = (Maps::new(old), Maps::new(new));
     let (old_digest, new_digest) = (digest_chain(digest), digest_chain(new.digest_after_replacing(digest, old)));
     let (old_time_outs, new_time_outs) = (old.idle_timeouts(), new.idle_timeouts());
-    let added_timeouts = new_time_outs.difference(&old_time_outs);
+    let additions = new_time_outs.difference(&old_time_outs);
     let mut messages: Vec<Message> =
-        added_timeouts.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
+        additions.map(|time_out| encode::add_timeout(TABLE, new.layer, *time_out)).collect();
     // After any nftables removal, closing the netlink socket blocks on the kernel. Starting a container therefore only adds map elements.
     if old_digest != new_digest {
         messages.push(encode::add_chain(TABLE, &new_digest));
@@ -100,11 +100,11 @@ fn delta_messages(digest: u64, old: &Ruleset, new: &Ruleset) -> Option<Vec<Messa
         let old_elements = old_maps.named.get(name).map(|(_, map)| map.elements.as_slice()).unwrap_or_default();
         let removals = elements_not_in(old_elements, &map.elements).into_iter().map(|(key, _)| key).collect();
         messages.extend(encode::remove_elements(TABLE, map, *id, removals));
-        let added_timeouts = Map {
+        let additions = Map {
             elements: elements_not_in(&map.elements, old_elements),
             ..Map::new(map.name.as_str(), &map.key, map.data)
         };
-        messages.extend(encode::add_elements(TABLE, &added_timeouts, *id));
+        messages.extend(encode::add_elements(TABLE, &additions, *id));
     }
     let removals: Vec<&str> = old_chains.keys().filter(|name| !new_chains.contains_key(*name)).copied().collect();
     messages.extend(removals.iter().map(|name| encode::flush_chain(TABLE, name)));

@@ -181,7 +181,7 @@ pub(super) fn remove_map(table: &str, name: &str) -> Message {
 }
 
 /// Adds the `ct timeout` object that rules reference.
-pub(super) fn add_timeout(table: &str, table_family: Layer, time_out: IdleTimeout) -> Message {
+pub(super) fn add_timeout(table: &str, layer: Layer, time_out: IdleTimeout) -> Message {
     let conntrack_states = match time_out.protocol {
         PortProtocol::Tcp => TCP_STATES,
         PortProtocol::Udp => UDP_STATES,
@@ -189,7 +189,7 @@ pub(super) fn add_timeout(table: &str, table_family: Layer, time_out: IdleTimeou
     };
     let mut request = timeout_message(NFT_MSG_NEWOBJ, NLM_F_CREATE, table, time_out);
     request.put_nested(NFTA_OBJ_DATA, |data| {
-        data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(table_family)));
+        data.put_u16_be(NFTA_CT_TIMEOUT_L3PROTO, u16::from(nfproto(layer)));
         data.put_bytes(NFTA_CT_TIMEOUT_L4PROTO, &[time_out.protocol.number()]);
         data.put_nested(NFTA_CT_TIMEOUT_DATA, |seconds| {
             conntrack_states.iter().for_each(|state| seconds.u32_be_attribute(*state, time_out.seconds));

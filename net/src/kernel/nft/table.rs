@@ -32,8 +32,8 @@ pub(crate) struct TableError {
     pub(crate) source: io::Error,
 }
 
-/// Reads the fingerprint of skep's nftables table from the kernel, expecting the table to contain the maps of `desired`. Returns `None` if
-/// the table does not exist or was not written entirely by skep.
+/// Reads the fingerprint of skep's nftables table from the kernel, including the elements of the named maps in `desired`. Returns `None` if
+/// the table does not exist. A table that was not written entirely by skep has the digest 0.
 pub(crate) fn read_table_fingerprint(
     socket: &NetlinkSocket,
     layer: Layer,
