@@ -128,14 +128,14 @@ pub fn version() -> Version {
 
 /// This host's container security options, in Docker's format.
 fn security_options(runtime: &Runtime) -> Vec<String> {
-    let security_modules = [
+    let security_features = [
         ("name=apparmor", apparmor::is_enabled() && !in_user_namespace()),
         ("name=selinux", selinux::is_enabled()),
         ("name=userns", runtime.remaps_ids()),
         ("name=rootless", in_user_namespace()),
     ];
-    let enabled_modules = security_modules.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
-    enabled_modules.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
+    let enabled_features = security_features.into_iter().filter(|(_, enabled)| *enabled).map(|(name, _)| name);
+    enabled_features.chain(["name=seccomp,profile=builtin"]).map(str::to_owned).collect()
 }
 
 fn collect_host_warnings(runtime: &Runtime, devices: &Devices) -> Vec<String> {

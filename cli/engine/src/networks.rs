@@ -58,7 +58,7 @@ impl Engine {
             local_network.is_some_and(|network| network.name == name && network.resolves_container_names())
         } else {
             let swarm_lookup = tokio::time::timeout(NAME_CHECK_TIMEOUT, self.get_swarm_network(name.to_owned())).await;
-            matches!(swarm_lookup, Ok(Ok(answer)) if answer.network.as_ref().is_some_and(|swarm_network| network::swarm_network_to_list_entry(swarm_network).name == name))
+            matches!(swarm_lookup, Ok(Ok(response)) if response.network.as_ref().is_some_and(|swarm_network| network::swarm_network_to_list_entry(swarm_network).name == name))
         };
         match is_name_taken {
             true => Err(Error::conflict(format!("network with name {name} already exists"))),

@@ -137,7 +137,7 @@ impl Engine {
         volume_data::list_backup_catalog(repository)
     }
 
-    /// Checks a backup repository for missing and damaged objects, and makes later backups upload their data again.
+    /// Checks a backup repository for missing and damaged objects. Later backups upload the data of such objects again.
     ///
     /// # Errors
     /// The repository cannot be used. Damage is not an error, but part of the report.

@@ -10,8 +10,8 @@ use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::images::{PruneImages, PrunedImages};
 
-/// How long an image prune waits for the managers to list the images to keep. It is short because a full disk may be why they do not
-/// respond.
+/// How long an image prune waits for the managers to list the images to keep. The timeout is short because the managers may be unresponsive
+/// due to the full disk that the prune is meant to free.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Engine {

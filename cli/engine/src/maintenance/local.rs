@@ -118,7 +118,7 @@ impl Engine {
         spared_volumes: BTreeSet<String>,
         service_images: impl Future<Output = Result<ServiceImages>>,
     ) -> NodePrune {
-        let (mut report, mut retained_volumes) = (PruneReport::default(), Vec::new());
+        let (mut report, mut kept_volume_notes) = (PruneReport::default(), Vec::new());
         if let Some(filters) = selection.containers {
             let engine = self.clone();
             let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
@@ -134,11 +134,11 @@ impl Engine {
         if let Some(filters) = selection.volumes {
             let (engine, request) = (self.clone(), PruneVolumes { filters });
             let result = run_blocking(move || {
-                let retained_volumes = engine.describe_kept_volumes(&request, &spared_volumes)?;
-                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, retained_volumes))
+                let kept_volume_notes = engine.describe_kept_volumes(&request, &spared_volumes)?;
+                Ok((engine.prune_volumes_except(&request, &spared_volumes)?, kept_volume_notes))
             });
             let (pruned_objects, volume_notes) = report.record_error("volumes", result.await);
-            retained_volumes = volume_notes;
+            kept_volume_notes = volume_notes;
             report.volumes = pruned_objects.volumes_deleted;
             report.space_reclaimed += pruned_objects.space_reclaimed;
         }
@@ -158,7 +158,7 @@ impl Engine {
             let reclaimed_bytes = report.record_error("the build cache", result);
             report.space_reclaimed += reclaimed_bytes;
         }
-        NodePrune { report, kept: retained_volumes }
+        NodePrune { report, kept: kept_volume_notes }
     }
 }
 

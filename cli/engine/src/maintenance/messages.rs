@@ -92,7 +92,7 @@ pub struct PruneReport {
     pub networks: Vec<String>,
     /// The names of the removed volumes.
     pub volumes: Vec<String>,
-    /// The removed image names, images and layers.
+    /// The image names that were untagged, and the images and layers that were deleted.
     pub images: Vec<Deleted>,
     /// The reclaimed disk space in bytes.
     pub space_reclaimed: u64,

@@ -121,7 +121,7 @@ impl Engine {
         Ok(created_service.warnings.unwrap_or_default())
     }
 
-    /// Fails if a volume was not migrated: an empty one would be created instead and mistaken for it afterwards.
+    /// Fails if a volume was not migrated. Otherwise an empty volume would be created and later mistaken for the migrated one.
     fn require_volumes(&self, names: &[String]) -> Result<()> {
         names.iter().try_for_each(|name| self.inspect_volume(name).map(drop))
     }

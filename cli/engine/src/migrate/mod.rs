@@ -1,9 +1,9 @@
 //! Migrates from a Docker daemon on this host: images, volumes, networks, containers and swarm objects.
 //!
 //! ```text
-//! docker's socket ─→ There ─┐
-//!                           ├─ plan (pure) ─→ Plan ─→ step by step: the engine's other use cases
-//! this node ───────→ Here ──┘
+//! Docker's socket ─→ DockerInventory ─┐
+//!                                     ├─ plan (pure) ─→ Plan ─→ step by step: the engine's ordinary operations
+//! this node ───────→ LocalInventory ──┘
 //! ```
 //!
 //! Invariants:

@@ -37,11 +37,12 @@ impl Engine {
     }
 }
 
-/// Returns the last lines with control characters removed, so that a compromised proxy cannot send escape sequences to root's terminal.
+/// Returns the last lines with control characters replaced by U+FFFD, so that a compromised proxy cannot send escape sequences to root's
+/// terminal.
 fn printable_tail(lines: &[u8], tail: Option<usize>) -> String {
     let last_lines = lines.split_inclusive(|byte| *byte == b'\n').rev().take(tail.unwrap_or(usize::MAX));
     let start_offset = lines.len() - last_lines.map(<[u8]>::len).sum::<usize>();
-    String::from_utf8_lossy(&lines[start_offset..]).replace(|it: char| it.is_control() && it != '\n', "\u{fffd}")
+    String::from_utf8_lossy(&lines[start_offset..]).replace(|character: char| character.is_control() && character != '\n', "\u{fffd}")
 }
 
 #[cfg(test)]

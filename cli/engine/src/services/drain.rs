@@ -79,19 +79,19 @@ impl Swarm {
         let poll_loop = async {
             let (mut unblocked_at, mut progressed_at) = (Instant::now(), Instant::now());
             loop {
-                let remaining_tasks = self.poll_drain(&mut watch).await?;
-                remaining_tasks
+                let remaining_work = self.poll_drain(&mut watch).await?;
+                remaining_work
                     .lines
                     .iter()
                     .filter(|line| !lines.contains(*line))
                     .for_each(|line| report_progress(line));
-                if remaining_tasks.can_progress {
+                if remaining_work.can_progress {
                     unblocked_at = Instant::now();
                 }
-                if remaining_tasks.is_moving_volumes || remaining_tasks.lines.len() < lines.len() || timeout.is_some() {
+                if remaining_work.is_moving_volumes || remaining_work.lines.len() < lines.len() || timeout.is_some() {
                     progressed_at = Instant::now();
                 }
-                lines = remaining_tasks.lines;
+                lines = remaining_work.lines;
                 if lines.is_empty()
                     || unblocked_at.elapsed() > BLOCKED_TIMEOUT
                     || progressed_at.elapsed() > STALL_TIMEOUT
@@ -143,18 +143,18 @@ impl DrainWatch {
     fn assess(&mut self, snapshot: &Snapshot) -> Remaining {
         let mut by_service: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
         snapshot.tasks.iter().for_each(|task| by_service.entry(task.service_id.as_str()).or_default().push(task));
-        let mut remaining_tasks = Remaining::default();
+        let mut remaining_work = Remaining::default();
         for service in &snapshot.services {
             let mut tasks = by_service.get(service.id.as_str()).cloned().unwrap_or_default();
             tasks.sort_by_key(|task| task.made_at_version);
-            self.assess_service(service, &tasks, &mut remaining_tasks);
+            self.assess_service(service, &tasks, &mut remaining_work);
         }
         // Do not wait for tasks to stop on a node that is down, because it reports nothing and the swarm has given up on its tasks.
         for task in snapshot.tasks.iter().filter(|task| self.is_here(task) && !snapshot.node.is_down()) {
             let is_tracked = self.slots.get(task.service_id.as_str()).is_some_and(|slots| slots.contains(&task.slot));
             if task.is_on_its_node() && !(is_tracked && task.is_desired_to_run()) {
-                remaining_tasks.lines.push(format!("{}: a task is stopping", task.service_annotations.name));
-                remaining_tasks.can_progress = true;
+                remaining_work.lines.push(format!("{}: a task is stopping", task.service_annotations.name));
+                remaining_work.can_progress = true;
             }
         }
         let active_volume_moves = snapshot
@@ -162,24 +162,25 @@ impl DrainWatch {
             .iter()
             .filter(|volume_op| volume_op.kind() == VolumeOperationKind::Move && !volume_op.has_ended());
         for operation in active_volume_moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
-            remaining_tasks.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
-            (remaining_tasks.can_progress, remaining_tasks.is_moving_volumes) = (true, true);
+            remaining_work.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
+            (remaining_work.can_progress, remaining_work.is_moving_volumes) = (true, true);
         }
-        remaining_tasks
+        remaining_work
     }
 
     fn is_here(&self, task: &Task) -> bool {
         task.node_id.as_str() == self.node_id
     }
 
-    /// Whether a running replacement has lasted for the monitor period. A task that crashes at its start runs briefly too.
+    /// Whether a replacement task has been running for the whole monitor period. One observation is not enough, because a task that crashes
+    /// on startup also runs briefly.
     fn has_lasted(&mut self, service: &Service, task: &Task) -> bool {
         let monitor_period = Duration::from_nanos(service.monitor_period_ns(false).unsigned_abs()).min(MONITOR_MAX);
         self.running_since.entry(task.id.to_string()).or_insert_with(Instant::now).elapsed() >= monitor_period
     }
 
-    /// Adds to `remaining_tasks` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
-    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining_tasks: &mut Remaining) {
+    /// Adds to `remaining_work` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
+    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining_work: &mut Remaining) {
         let Mode::Replicated(replicas) = service.spec.mode else { return };
         let mut tasks_by_slot: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
         tasks.iter().for_each(|task| tasks_by_slot.entry(task.slot).or_default().push(task));
@@ -208,7 +209,7 @@ impl DrainWatch {
                     if self.has_lasted(service, task) {
                         continue;
                     }
-                    remaining_tasks.can_progress = true;
+                    remaining_work.can_progress = true;
                     "its replacement is being monitored"
                 }
                 Some(task) => describe_wait(task, tasks),
@@ -217,8 +218,8 @@ impl DrainWatch {
                 }
                 None => "has no replacement; see its restart policy",
             };
-            remaining_tasks.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
-            remaining_tasks.can_progress |= is_slot_filled(tasks) && !is_service_blocked;
+            remaining_work.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
+            remaining_work.can_progress |= is_slot_filled(tasks) && !is_service_blocked;
         }
         self.slots.insert(service.id.to_string(), tracked_slots);
     }

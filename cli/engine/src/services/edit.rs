@@ -374,7 +374,7 @@ impl Edit {
     }
 }
 
-/// Edits lists and records removals that match nothing. The `noun` parameter names a list's items in messages for the user.
+/// Edits lists and records removals that match nothing. The `item_kind` parameter names a list's items in messages for the user.
 #[derive(Default)]
 struct Editor {
     missing: Vec<String>,
@@ -422,11 +422,11 @@ impl Editor {
         spec_map: &mut BTreeMap<String, String>,
         change: &Change<String, (String, String)>,
     ) {
-        let mut remaining_pairs: Vec<(String, String)> = mem::take(spec_map).into_iter().collect();
-        self.remove_by_key(item_kind, &mut remaining_pairs, &change.removed, |key, existing_entry| {
+        let mut entries: Vec<(String, String)> = mem::take(spec_map).into_iter().collect();
+        self.remove_by_key(item_kind, &mut entries, &change.removed, |key, existing_entry| {
             existing_entry.0 == key
         });
-        spec_map.extend(remaining_pairs.into_iter().chain(change.added.iter().cloned()));
+        spec_map.extend(entries.into_iter().chain(change.added.iter().cloned()));
     }
 
     fn edit_file_references(

@@ -127,8 +127,8 @@ impl Swarm {
         }
     }
 
-    /// Finds an image on the nodes that no registry provides; returns it and a warning. With `is_registry_unreachable`, a local image
-    /// pulled from the tag's registry is not used: the registry will soon tell the nodes whether there is a newer one.
+    /// Searches the nodes for an image that no registry provides, and returns it with a warning. With `is_registry_unreachable`, a local
+    /// image that was pulled from the tag's registry is not used: once the registry is back, it may have a newer image for that tag.
     async fn find_image_on_nodes(
         &self,
         reference: &Reference,
@@ -197,27 +197,27 @@ impl Swarm {
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
-    let pin_to_digest =
+    let pinned =
         |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
-    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pin_to_digest).collect();
+    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pinned).collect();
     candidates.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
     let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();
     let trusted_count = candidates.iter().filter(|(_, locations)| is_trusted(locations)).count();
     let warning = match candidates.as_slice() {
         [] => return (None, unpinned_image_warning(&name)),
-        [(pin_to_digest, locations), other_candidates @ ..] if trusted_count == 1 => {
+        [(pinned, locations), other_candidates @ ..] if trusted_count == 1 => {
             let mut warning = shared_image_warning(&name, &holder_node_name(locations));
             if !other_candidates.is_empty() {
                 warning +=
                     &format!("Other nodes have other images of that name:\n{}", format_image_choices(other_candidates));
             }
-            return (Some((pin_to_digest.clone(), locations.platforms.clone())), warning);
+            return (Some((pinned.clone(), locations.platforms.clone())), warning);
         }
-        [(pin_to_digest, locations)] => format!(
+        [(pinned, locations)] => format!(
             "image {name} could not be accessed on a registry, and\nno manager has it. Node {} has an image of that name:\nto \
              run that one on all nodes, name it as\n{}\n",
             holder_node_name(locations),
-            pin_to_digest.familiar_reference()
+            pinned.familiar_reference()
         ),
         all_candidates => format!(
             "image {name} could not be accessed on a registry, and\nnodes have different images of that name: to run one of \
@@ -304,13 +304,13 @@ pub(super) fn keep_previous_image_digest(
     current_spec: Option<&TaskSpec>,
     warning: String,
 ) -> String {
-    let Some((previous_spec, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
-    let pinned_image = previous_spec.container.as_ref().map_or("", |previous_spec| &previous_spec.image);
+    let Some((current, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
+    let pinned_image = current.container.as_ref().map_or("", |current| &current.image);
     if pinned_image.split_once('@').is_none_or(|(name, _)| name != container.image) {
         return warning;
     }
     pinned_image.clone_into(&mut container.image);
-    let platforms = previous_spec.placement.as_ref().map(|placement| placement.platforms.clone());
+    let platforms = current.placement.as_ref().map(|placement| placement.platforms.clone());
     task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
     format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n")
 }

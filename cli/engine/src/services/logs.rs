@@ -294,7 +294,7 @@ impl ServiceLogReader {
 /// Returns the line that this message completes, if any: the log splits long lines.
 fn reassemble_line(partial_lines: &mut BTreeMap<(String, u32), LogMessage>, message: LogMessage) -> Option<LogMessage> {
     let task_stream_key = (message.task_id.clone(), message.stream);
-    let goes_on = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
+    let is_partial = message.data.len() >= PART_BYTES_MIN && !message.data.ends_with(b"\n");
     let line = match partial_lines.remove(&task_stream_key) {
         Some(mut line) => {
             line.data.extend(message.data);
@@ -302,7 +302,7 @@ fn reassemble_line(partial_lines: &mut BTreeMap<(String, u32), LogMessage>, mess
         }
         None => message,
     };
-    if goes_on && line.data.len() < LINE_BYTES_MAX {
+    if is_partial && line.data.len() < LINE_BYTES_MAX {
         partial_lines.insert(task_stream_key, line);
         return None;
     }

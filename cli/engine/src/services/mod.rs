@@ -352,7 +352,7 @@ impl Swarm {
             // A service that stops autoscaling keeps its current number of tasks.
             mode.replicas = skep_cluster::model::Service::from(service.clone()).effective_replicas(mode.replicas);
         }
-        let turned_round =
+        let update_order_warning =
             check::start_first_warning(spec).filter(|_| check::start_first_warning(&current_spec).is_none());
         let balancing_warning = self.load_balancing_warning(&current_spec, spec).await?;
         let routing_warning = self.route_warning(&current_spec, spec).await?;
@@ -374,7 +374,7 @@ impl Swarm {
             .into_iter()
             .chain(volume_warnings)
             .chain(label_warnings)
-            .chain(turned_round)
+            .chain(update_order_warning)
             .chain(check::cpu_limit_warning(spec))
             .chain(balancing_warning)
             .chain(routing_warning)
@@ -542,10 +542,10 @@ fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a Ser
 }
 
 /// Copies the registry credentials from another specification.
-fn copy_registry_auth(spec: &mut ServiceSpec, source_spec: &ServiceSpec) {
-    let source_spec = source_spec.task.as_ref().and_then(|task| task.container.as_ref());
-    let (auth, login) = source_spec
-        .map(|source_spec| (source_spec.registry_auth.clone(), source_spec.registry_login.clone()))
+fn copy_registry_auth(spec: &mut ServiceSpec, source: &ServiceSpec) {
+    let source = source.task.as_ref().and_then(|task| task.container.as_ref());
+    let (auth, login) = source
+        .map(|source| (source.registry_auth.clone(), source.registry_login.clone()))
         .unwrap_or_default();
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     (container.registry_auth, container.registry_login) = (auth, login);

@@ -335,7 +335,7 @@ struct Convergence {
 }
 
 impl Convergence {
-    /// Evaluates one snapshot of the service; returns true when finished.
+    /// Evaluates one snapshot of the service. Returns true when the progress stream should end.
     fn evaluate_snapshot(
         &mut self,
         snapshot: &ServiceSnapshot,

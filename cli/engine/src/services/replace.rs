@@ -63,12 +63,12 @@ impl Swarm {
         let digest_warning = image_warning.map(|digest_warning| {
             super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), digest_warning)
         });
-        let turned_round =
+        let update_order_warning =
             check::start_first_warning(&spec).filter(|_| check::start_first_warning(&current_spec).is_none());
         let balancing_warning = self.load_balancing_warning(&current_spec, &spec).await?;
         let unserved_route_warning = self.route_warning(&current_spec, &spec).await?;
         warnings.extend(
-            turned_round
+            update_order_warning
                 .into_iter()
                 .chain(check::cpu_limit_warning(&spec))
                 .chain(balancing_warning)
@@ -205,25 +205,25 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
     }
 }
 
-/// Preserves `content_version` and `on_change` of secret and config references.
+/// Preserves `content_version`, `on_change` and `kind` of secret and config references.
 fn keep_secret_and_config_versions(
     requested_files: &mut Option<Vec<docker::FileReference>>,
-    current_references: &Option<Vec<docker::FileReference>>,
+    current: &Option<Vec<docker::FileReference>>,
 ) {
     for file in requested_files.iter_mut().flatten() {
-        let is_same_reference = |current_references: &&docker::FileReference| {
-            (&current_references.secret_id, &current_references.config_id, &current_references.file)
+        let is_same_reference = |current: &&docker::FileReference| {
+            (&current.secret_id, &current.config_id, &current.file)
                 == (&file.secret_id, &file.config_id, &file.file)
         };
-        if let Some(current_references) = current_references.iter().flatten().find(is_same_reference) {
-            keep!(file, current_references, content_version on_change);
+        if let Some(current) = current.iter().flatten().find(is_same_reference) {
+            keep!(file, current, content_version on_change);
         }
         // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
         let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
-        if let Some(current_references) = current_references.iter().flatten().find(|current_references| {
-            current_references.kind.is_some() && target_name(current_references) == target_name(file)
+        if let Some(current) = current.iter().flatten().find(|current| {
+            current.kind.is_some() && target_name(current) == target_name(file)
         }) {
-            keep!(file, current_references, kind);
+            keep!(file, current, kind);
         }
     }
 }

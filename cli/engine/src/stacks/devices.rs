@@ -91,10 +91,10 @@ fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
         (ids, _) => ids.to_vec(),
     };
     let is_qualified = |id: &str| vendor == "cdi" || id.contains('=');
-    let qualify = |id: String| if is_qualified(&id) { id } else { format!("{vendor}.com/gpu={id}") };
-    let names: Vec<String> = ids.into_iter().map(qualify).collect();
-    match names.iter().find(|qualify| !is_cdi_device(qualify)) {
-        Some(qualify) => Err(format!("invalid CDI device name {qualify:?}: use vendor.com/class=name")),
+    let qualified_name = |id: String| if is_qualified(&id) { id } else { format!("{vendor}.com/gpu={id}") };
+    let names: Vec<String> = ids.into_iter().map(qualified_name).collect();
+    match names.iter().find(|qualified_name| !is_cdi_device(qualified_name)) {
+        Some(qualified_name) => Err(format!("invalid CDI device name {qualified_name:?}: use vendor.com/class=name")),
         None => Ok(names),
     }
 }

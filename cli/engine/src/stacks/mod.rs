@@ -303,9 +303,9 @@ impl Swarm {
                 ));
             }
         }
-        let paths: BTreeSet<String> =
+        let path_warnings: BTreeSet<String> =
             prepared_stack.desired.services.iter().flat_map(|spec| self.engine().docker_path_warnings(spec)).collect();
-        plan.warnings.extend(paths);
+        plan.warnings.extend(path_warnings);
         let mut deployed_specs = Vec::new();
         for spec in &prepared_stack.desired.services {
             let current_service = spec.name.as_ref().and_then(|name| stack_state.services.get(name));

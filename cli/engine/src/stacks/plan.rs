@@ -26,7 +26,7 @@ const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
 /// The content field of a secret or config.
 pub(super) const DATA_FIELD: &str = "Data";
 
-/// The number of hex digits kept of the hash that identifies a stack plan (`Plan::index`). This length makes collisions negligible.
+/// The length, in hex digits, of the hash that identifies a stack plan (`Plan::index`). At this length, collisions are negligible.
 const INDEX_LENGTH: usize = 16;
 
 /// The plan for deploying a stack or updating one service.
@@ -173,8 +173,8 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// Records which secrets and configs change content, from the managers' result for each step. Returns the ids of
-    /// the services whose tasks are replaced as a result.
+    /// Records which secrets and configs change content, from the managers' dry-run result for each step. Drops the steps that turn out to
+    /// change nothing. Returns the IDs of the services whose tasks are replaced as a result.
     pub(super) fn record_secret_and_config_changes(&mut self, versions: Vec<NewVersion>) -> BTreeSet<String> {
         let (mut versions, mut services) = (versions.into_iter(), BTreeSet::new());
         self.steps.retain_mut(|step| {
@@ -206,8 +206,8 @@ impl Plan {
         let changed_objects =
             self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let existing_object_id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(existing_services)) = &step.request {
-                Some(existing_services.id.clone())
+            if let StepRequest::Blob(_, _, Some(existing)) = &step.request {
+                Some(existing.id.clone())
             } else {
                 None
             }
@@ -225,10 +225,10 @@ impl Plan {
                         .any(|existing_object_id| changed_objects.contains(existing_object_id))
             })
         };
-        let existing_services = self.dormant.values().filter_map(|request| {
-            if let StepRequest::Service(_, existing_services) = request { existing_services.as_deref() } else { None }
+        let existing = self.dormant.values().filter_map(|request| {
+            if let StepRequest::Service(_, existing) = request { existing.as_deref() } else { None }
         });
-        existing_services.filter(uses_changed_content).cloned().collect()
+        existing.filter(uses_changed_content).cloned().collect()
     }
 
     /// Adds the services that change because a secret or config does. The stack's own services are updated in plan order like any other.

@@ -191,8 +191,8 @@ fn refuse_rename(
 /// The text before and after each occurrence of a whole word.
 fn around_word<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let splits = text.match_indices(word).map(move |(offset, _)| (&text[..offset], &text[offset + word.len()..]));
-    splits.filter(|(text_before, suffix)| {
-        !text_before.ends_with(char::is_alphanumeric) && !suffix.starts_with(char::is_alphanumeric)
+    splits.filter(|(prefix, suffix)| {
+        !prefix.ends_with(char::is_alphanumeric) && !suffix.starts_with(char::is_alphanumeric)
     })
 }
 

@@ -176,8 +176,8 @@ pub(super) fn prepare_rollback(
     Ok(Prepared { stack: release.stack.clone(), prune: true, desired, rollback: Some(rollback) })
 }
 
-/// Finds a job that did not complete in `release`. A skipped job counts as completed, so skipping such a job would start services whose
-/// migration never ran.
+/// Finds a job that did not complete in `release`. A rollback skips jobs by default and counts them as completed, so it would start
+/// services that depend on a job, such as a migration, that never ran.
 fn find_unfinished_job<'a>(release: &Release, desired: &'a DesiredStack) -> Option<&'a String> {
     let jobs = desired.services.iter().filter(|spec| is_job(spec) && spec.schedule.is_none());
     jobs.flat_map(|spec| &spec.name).find(|name| {

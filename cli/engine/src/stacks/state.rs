@@ -25,8 +25,9 @@ pub(super) struct State {
     pub(super) services: BTreeMap<String, Service>,
     /// All networks, by name.
     pub(super) networks: BTreeMap<String, Network>,
-    /// All secrets; the next field holds all configs.
+    /// All secrets, by name.
     pub(super) secrets: BTreeMap<String, Blob>,
+    /// All configs, by name.
     pub(super) configs: BTreeMap<String, Blob>,
 }
 

@@ -370,12 +370,12 @@ fn resolve_join_addresses(
     listen_address: &str,
     advertise_address: Option<&str>,
     data_path: Option<&str>,
-    towards_manager: Option<IpAddr>,
+    source_ip_to_manager: Option<IpAddr>,
     host_addresses: &[InterfaceAddress],
 ) -> Result<Addresses> {
     let listens_everywhere =
         addresses::resolve_socket_address(listen_address, addresses::PORT, host_addresses)?.ip().is_unspecified();
-    let source_ip = towards_manager
+    let source_ip = source_ip_to_manager
         .filter(|source_ip| listens_everywhere && !source_ip.is_loopback())
         .map(|source_ip| source_ip.to_string());
     resolve_node_addresses(listen_address, advertise_address.or(source_ip.as_deref()), data_path, host_addresses)

@@ -10,7 +10,7 @@ use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, chain_of};
 
-/// The size limit of the agent's log. A longer log is truncated, and this many bytes of it are kept in a second file.
+/// The size limit of the agent's log. A longer log is emptied after its last `BYTES_MAX` bytes are copied to `agent.log.1`.
 const BYTES_MAX: u64 = 10 << 20;
 /// How often the log's size is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -266,13 +266,13 @@ fn to_service_line(service: &Service) -> ServiceLine {
 
 /// Docker's name for the mode, and the desired replica count.
 fn mode_and_replicas(service: &Service, spec: &ServiceSpec) -> (&'static str, Option<u64>) {
-    let called_for = service.autoscale.filter(|_| spec.autoscale.is_some()).map(|status| status.replicas);
+    let autoscaled_replicas = service.autoscale.filter(|_| spec.autoscale.is_some()).map(|status| status.replicas);
     match (&spec.schedule, &spec.mode) {
         (Some(_), _) => ("cron", None),
         (None, Some(service_spec::Mode::Global(_))) => ("global", None),
         (None, Some(service_spec::Mode::GlobalJob(_))) => ("global job", None),
         (None, Some(service_spec::Mode::ReplicatedJob(job))) => ("replicated job", Some(job.total_completions)),
-        (None, Some(service_spec::Mode::Replicated(mode))) => ("replicated", Some(called_for.unwrap_or(mode.replicas))),
+        (None, Some(service_spec::Mode::Replicated(mode))) => ("replicated", Some(autoscaled_replicas.unwrap_or(mode.replicas))),
         (None, None) => ("replicated", None),
     }
 }

@@ -16,8 +16,8 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
         match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
-            // A manager runs an older skep version that does not support proxy options. None can be set in that case, so return the
-            // defaults.
+            // A manager runs an older skep version that does not support proxy options. No option can have been set in that case, so return
+            // the defaults.
             Err(error) if error.kind() == ErrorKind::NotSupported => Ok(ProxyOptions::default()),
             options_result => Ok(options_result?),
         }

@@ -39,23 +39,23 @@ pub struct NextRoot {
 /// # Errors
 /// [`ErrorKind::BadArgument`] for an unknown protocol.
 pub(super) fn to_proto_external_cas(
-    requested_ca: &[ExternalCa],
+    requested: &[ExternalCa],
     root_certificate: Option<&str>,
 ) -> Result<Vec<api::ExternalCa>> {
-    let convert_ca = |requested_ca: &ExternalCa| {
-        if requested_ca.protocol != CFSSL {
-            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested_ca.protocol)));
+    let convert_ca = |requested: &ExternalCa| {
+        if requested.protocol != CFSSL {
+            return Err(Error::bad_argument(format!("unrecognized external CA protocol {}", requested.protocol)));
         }
         let root_certificate =
-            if requested_ca.ca_cert.is_empty() { root_certificate.unwrap_or_default() } else { &requested_ca.ca_cert };
+            if requested.ca_cert.is_empty() { root_certificate.unwrap_or_default() } else { &requested.ca_cert };
         Ok(api::ExternalCa {
             protocol: ExternalCaProtocol::Cfssl.into(),
-            url: requested_ca.url.clone(),
-            options: requested_ca.options.clone(),
+            url: requested.url.clone(),
+            options: requested.options.clone(),
             ca_cert: root_certificate.as_bytes().to_vec(),
         })
     };
-    requested_ca.iter().map(convert_ca).collect()
+    requested.iter().map(convert_ca).collect()
 }
 
 /// The progress of a root CA rotation.

@@ -199,7 +199,7 @@ impl Swarm {
         Ok(status.map_err(|_| Error::new(ErrorKind::Timeout, "no answer in time"))??)
     }
 
-    /// Waits for the outcome of an upgrade that an interrupted command has started.
+    /// Fetches the node's upgrade status. If an interrupted command left an upgrade in progress there, first waits for its outcome.
     async fn fetch_settled_status(&self, node: &Node) -> Result<Option<(BinaryStatus, Rollback)>> {
         let (name, started_at) = (node.hostname(), Instant::now());
         while started_at.elapsed() < STATUS_TIMEOUT {

@@ -60,9 +60,9 @@ impl Swarm {
     /// # Errors
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
-        let (with_data_ids, warnings) = self.list_identified_volumes(filters).await?;
+        let (identified, warnings) = self.list_identified_volumes(filters).await?;
         Ok(SwarmVolumes {
-            volumes: with_data_ids.into_iter().map(|with_data_ids| with_data_ids.volume).collect(),
+            volumes: identified.into_iter().map(|identified| identified.volume).collect(),
             warnings,
         })
     }

@@ -34,8 +34,8 @@ fn warning_for_volumes(volume_listing: &ListVolumesResponse, target: &str) -> Op
         candidate.swarm_snapshots.is_some()
             || has_operation(volume_listing, VolumeOperationKind::SwarmBackup, &candidate.name)
     };
-    let exposed_target = opened_with(volume_listing, target).find(stores_swarm_state)?;
-    (!has_volumes(volume_listing, target)).then(|| format_warning(target, &exposed_target.name))
+    let state_target = opened_with(volume_listing, target).find(stores_swarm_state)?;
+    (!has_volumes(volume_listing, target)).then(|| format_warning(target, &state_target.name))
 }
 
 /// The targets that can be opened with the password of target `name`, including that target.
