@@ -30,7 +30,7 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum watchdog timeout. With a shorter one, a healthy agent loop would count as stalled.
 const WATCHDOG_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
-/// Implements `skep agent`. `log_flush_guard` is dropped, which flushes it, before the agent exits or restarts.
+/// Implements `skep agent`. Drops `log_flush_guard` to flush the log before the agent exits or restarts.
 pub(super) fn run_agent<L>(node: &Node, args: &Agent, log_flush_guard: L) -> Result<i32> {
     node.engine().require_root()?;
     let min_age = Duration::from_nanos(args.image_gc_min_age.unsigned_abs());
@@ -131,7 +131,7 @@ fn parse_watchdog_timeout(text: &str) -> Result<Duration> {
     })
 }
 
-/// Starts a thread that returns freed heap memory to the kernel: once after argument parsing, then every `interval`.
+/// Starts a thread that returns freed heap memory to the kernel: once shortly after startup, then every `interval`.
 pub(super) fn spawn_memory_trimmer(interval: Duration) {
     const FIRST_TRIM_DELAY: Duration = Duration::from_secs(3);
     skep_runtime::kernel::share_heaps();

@@ -30,8 +30,8 @@ pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force
         context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes_with_notes(selection).await?) })?;
     let (reports, mut errors) = split_results(node_results);
     let mut reclaimed_bytes = 0_u64;
-    for (hostname, NodePrune { report, kept: retained_notes, .. }) in reports {
-        retained_notes.iter().for_each(|note| eprintln!("{hostname}: {note}"));
+    for (hostname, NodePrune { report, kept: kept_volume_notes, .. }) in reports {
+        kept_volume_notes.iter().for_each(|note| eprintln!("{hostname}: {note}"));
         print_removed(&format!("Deleted Containers on {hostname}:"), &report.containers)?;
         print_removed(&format!("Deleted Networks on {hostname}:"), &report.networks)?;
         print_removed(&format!("Deleted Volumes on {hostname}:"), &report.volumes)?;

@@ -140,12 +140,12 @@ fn list_targets(node: &Node, args: &Output) -> Result<i32> {
             "SwarmSchedule": target.swarm_snapshots.unwrap_or_default().schedule,
         })
     };
-    let table_layout = List {
+    let table = List {
         columns: &[("NAME", "Name"), ("URL", "URL"), ("SWARM SCHEDULE", "SwarmSchedule")],
         extra_columns: &[("PASSWORD", "Password"), ("CREDENTIALS", "Credentials")],
         rows: targets.into_iter().map(to_row).collect(),
     };
-    table_layout.print(args.format.as_deref(), args.quiet.then_some("Name"))?;
+    table.print(args.format.as_deref(), args.quiet.then_some("Name"))?;
     Ok(0)
 }
 

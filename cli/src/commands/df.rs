@@ -48,8 +48,8 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
                 node_usages.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
             // Omit the totals with `--format`, or a script that adds up the rows would count everything twice.
             if format.is_none() {
-                let cluster_totals = std::array::from_fn(|object_type_index| {
-                    node_usages.iter().map(|(_, usage)| usage.totals[object_type_index]).sum()
+                let cluster_totals = std::array::from_fn(|kind| {
+                    node_usages.iter().map(|(_, usage)| usage.totals[kind]).sum()
                 });
                 totals.push(("(total)", cluster_totals));
             }
@@ -57,7 +57,7 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
                 Kind::ALL
                     .into_iter()
                     .zip(totals)
-                    .map(move |(object_type_index, totals)| with_node(summary_row(object_type_index, totals), hostname))
+                    .map(move |(kind, totals)| with_node(summary_row(kind, totals), hostname))
             });
             let columns = [&[NODE_COLUMN][..], &SUMMARY_COLUMNS].concat();
             List { columns: &columns, extra_columns: &[], rows: rows.collect() }.print(format, None)?;

@@ -11,14 +11,14 @@ use crate::install::state::{self, State};
 use crate::install::{environment, systemd};
 
 pub(super) fn halt_host(node: &Node, args: &Halt) -> Result<i32> {
-    let (roots, configured_dirs) = (node.engine().roots(), environment::configured_roots()?);
+    let (roots, configured_roots) = (node.engine().roots(), environment::configured_roots()?);
     let engine = match roots.conflicting_root() {
         // skep.env was edited after the containers had started, so use the data root that they were started with.
-        Some(root) if roots.root == configured_dirs.root => Engine::new(Roots { root, ..roots.clone() }),
+        Some(root) if roots.root == configured_roots.root => Engine::new(Roots { root, ..roots.clone() }),
         _ => node.engine().clone(),
     };
     if args.release {
-        release_data_root(&engine, roots.run_root == configured_dirs.run_root && state::is_installed())?;
+        release_data_root(&engine, roots.run_root == configured_roots.run_root && state::is_installed())?;
     } else {
         engine.halt_containers()?;
     }

@@ -93,7 +93,8 @@ pub(crate) fn dispatch(mut cli: Cli) -> Result<i32> {
     run_command(&node, command).map_err(|error| failure::add_service_hint(&node, error))
 }
 
-/// A panic aborts, and a core dump would write in-memory secrets and keys to disk. Containers have separate limits.
+/// Disables core dumps of this process: a panic aborts, and the dump would write in-memory secrets and keys to disk. Containers have
+/// separate limits.
 fn disable_core_dumps() {
     // The limit is 1 because the kernel ignores 0 when it pipes dumps to a program (see fs/coredump.c).
     const NONE: u64 = 1;

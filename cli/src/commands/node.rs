@@ -58,14 +58,14 @@ fn format_manager_status(node: &SwarmNode) -> String {
 fn list_nodes(node: &Node, args: &ListFlags) -> Result<i32> {
     let request = ListNodes { filters: filter::to_filters(&args.list.filter) };
     request.check()?;
-    let (nodes, local_id, desired_trust) = context::block_on(async {
+    let (nodes, local_id, desired_tls_info) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         Ok((swarm.list_nodes(&request).await?, swarm.info().await?.node_id, swarm.wanted_tls_info().await?))
     })?;
     let is_default_table = matches!(output::non_empty_format(args.list.format.as_deref()), None | Some("table"));
     let rows = nodes
         .iter()
-        .map(|node| node_table_row(node, &local_id, tls_status(node, &desired_trust), is_default_table))
+        .map(|node| node_table_row(node, &local_id, tls_status(node, &desired_tls_info), is_default_table))
         .collect();
     let table = List {
         columns: &[

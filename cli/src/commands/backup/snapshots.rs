@@ -29,7 +29,7 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
         Some(files) => SnapshotSummary::list(&node.engine().list_backup_catalog(&files)?),
         None => context::block_on(async { Ok(node.engine().swarm().await?.list_backup_snapshots(target).await?) })?,
     };
-    let table_layout = List {
+    let table = List {
         columns: &[
             ("ID", "ID"),
             ("TIME", "Time"),
@@ -43,7 +43,7 @@ pub(super) fn list_snapshots(node: &Node, args: &ListFlags) -> Result<i32> {
         extra_columns: &[("DATA ID", "DataID"), ("SET", "Set")],
         rows: snapshots.iter().map(snapshot_row).collect(),
     };
-    table_layout.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;
+    table.print(args.output.format.as_deref(), args.output.quiet.then_some("ID"))?;
     Ok(0)
 }
 

@@ -36,18 +36,18 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         services.into_iter().try_for_each(output::print_line)?;
         return Ok(0);
     }
-    let to_row = |member: &Member| {
-        let mut to_row = list::container_table_row(&member.container, now, args.no_trunc);
+    let row = |member: &Member| {
+        let mut row = list::container_table_row(&member.container, now, args.no_trunc);
         for (key, value) in
             [("Name", member.name()), ("Service", member.service.as_str()), ("Project", project.name.as_str())]
         {
-            to_row[key] = Value::from(value);
+            row[key] = Value::from(value);
         }
-        to_row["Health"] = to_row["HealthStatus"].clone();
-        to_row
+        row["Health"] = row["HealthStatus"].clone();
+        row
     };
-    let rows = containers.iter().map(to_row).collect();
-    let table_layout = List {
+    let rows = containers.iter().map(row).collect();
+    let table = List {
         columns: &[
             ("NAME", "Name"),
             ("IMAGE", "Image"),
@@ -60,7 +60,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         extra_columns: &[("STATE", "State"), ("HEALTH", "Health"), ("PROJECT", "Project"), ("CONTAINER ID", "ID")],
         rows,
     };
-    table_layout.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
+    table.print(args.format.as_deref(), args.quiet.then_some("ID"))?;
     Ok(0)
 }
 

@@ -211,9 +211,9 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     };
     let mut containers = list_containers()?;
     if args.stop {
-        let to_remove: Vec<&Member> = containers.iter().collect();
+        let to_stop: Vec<&Member> = containers.iter().collect();
         context::block_on(async {
-            Ok(node.engine().stop_members(&project, &to_remove, None, &print_progress).await?)
+            Ok(node.engine().stop_members(&project, &to_stop, None, &print_progress).await?)
         })?;
         containers = list_containers()?;
     }

@@ -21,9 +21,9 @@ use crate::format::output;
 
 /// Implements `skep compose up`.
 pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> Result<i32> {
-    let ends_with_one = args.abort_on_container_exit || args.exit_code_from.is_some();
+    let aborts_on_exit = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_detached = args.detach || args.wait || args.no_start;
-    if is_detached && ends_with_one {
+    if is_detached && aborts_on_exit {
         bail!("--abort-on-container-exit and --exit-code-from cannot be combined with --detach, --wait or --no-start");
     }
     if args.create.force_recreate && args.create.no_recreate {

@@ -17,18 +17,18 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     let runtime = node.runtime()?;
     let (mut reader, mut writer) = archive_pipe()?;
     let direction = parse_copy_direction(&args.source, &args.destination)?;
-    let (container_thread, host_result) = match direction.clone() {
+    let (container_side, host_result) = match direction.clone() {
         Direction::Out { from, path, to } => thread::scope(|scope| {
-            let container_thread = thread::Builder::new().spawn_scoped(scope, move || {
+            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
                 let mut writer = writer;
                 runtime.copy_out(&from, &path, args.flags.follow_link, &mut writer)
             })?;
             let host_result = extract_archive_on_host(&to, &args.flags, reader);
-            io::Result::Ok((container_thread.join(), host_result))
+            io::Result::Ok((container_side.join(), host_result))
         }),
         Direction::In { from, to, path } => thread::scope(|scope| {
             let extract_mode = if from == "-" { Placement::Within } else { Placement::Onto };
-            let container_thread = thread::Builder::new().spawn_scoped(scope, move || {
+            let container_side = thread::Builder::new().spawn_scoped(scope, move || {
                 let copy_result = runtime.copy_in(&to, &path, extract_mode, Owner::OfArchive, &mut reader);
                 if copy_result.is_ok() {
                     // Drain what follows the archive, so that the writer gets no broken pipe.
@@ -38,7 +38,7 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
             })?;
             let host_result = archive_host_path(&from, &args.flags, &mut writer);
             drop(writer);
-            io::Result::Ok((container_thread.join(), host_result))
+            io::Result::Ok((container_side.join(), host_result))
         }),
     }
     .map_err(|error| anyhow!("cannot start a thread for the copy: {error}"))?;
@@ -48,13 +48,13 @@ pub(crate) fn copy_container_files(node: &Node, args: &Copy) -> Result<i32> {
     {
         bail!("cannot copy {from}: {error}");
     }
-    let size = match container_thread.map_err(|_| anyhow!("the copy was interrupted"))? {
+    let size = match container_side.map_err(|_| anyhow!("the copy was interrupted"))? {
         // The host side of the copy failed first, so its error is reported instead of the broken pipe.
         Err(Error::Copy { source, .. }) if source.kind() == io::ErrorKind::BrokenPipe && host_result.is_err() => {
             host_result?
         }
-        container_thread => {
-            container_thread?;
+        container_side => {
+            container_side?;
             host_result?
         }
     };

@@ -35,20 +35,20 @@ pub(crate) fn list_containers(node: &Node, args: &Flags) -> Result<i32> {
     };
     // A template that uses `.Size` implies `--size`.
     let include_size = args.size || args.list.format.as_ref().is_some_and(|format| format.contains(".Size"));
-    let omit_network_settings = args.list.format.is_none();
+    let is_default_format = args.list.format.is_none();
     let request = ListContainers {
         all: args.all,
         limit: max_containers,
         size: include_size,
-        brief: omit_network_settings,
+        brief: is_default_format,
         filters: filter::to_filters(&args.list.filter),
     };
     let containers = node.engine().list_containers(&request)?;
     let now = Timestamp::now();
     let rows = containers.iter();
-    if omit_network_settings && args.list.quiet {
+    if is_default_format && args.list.quiet {
         output::print(&rows.map(|container| format_container_id(container, args.no_trunc) + "\n").collect::<String>())?;
-    } else if omit_network_settings && !include_size {
+    } else if is_default_format && !include_size {
         // Fast path: without a `--format` template, the table is built without looking up fields by name.
         let header = COLUMNS.map(|(title, _)| title.to_owned());
         let rows =

@@ -33,7 +33,7 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
         if !args.no_stream {
             output::clear_for_redraw(args.format.as_deref())?;
         }
-        let table_layout = List {
+        let table = List {
             columns: &[
                 ("CONTAINER ID", "ID"),
                 ("NAME", "Name"),
@@ -47,7 +47,7 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
             extra_columns: &[("CONTAINER", "Container")],
             rows,
         };
-        table_layout.print(args.format.as_deref(), None)?;
+        table.print(args.format.as_deref(), None)?;
         if args.no_stream {
             return Ok(0);
         }

@@ -77,8 +77,8 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         .and_then(|seconds| Timestamp::from_second(seconds).ok());
     let size = human::size(image.size as f64, 3);
     // The engine reports -1 for a size or count that was not requested.
-    let or_unknown = |number: i64, text: String| if number < 0 { "N/A".to_owned() } else { text };
-    let format_if_shared_size_known = |bytes: i64| or_unknown(image.shared_size, human::size(bytes as f64, 4));
+    let text_if_known = |number: i64, text: String| if number < 0 { "N/A".to_owned() } else { text };
+    let format_if_shared_size_known = |bytes: i64| text_if_known(image.shared_size, human::size(bytes as f64, 4));
     json!({
         "ID": id,
         "Repository": name.repository,
@@ -87,7 +87,7 @@ fn image_table_row(image: &Summary, name: &ImageDisplayName<'_>, no_trunc: bool,
         "CreatedSince": created_at.map_or_else(|| "N/A".to_owned(), |created_at| human::format_time_ago(created_at, now)),
         "CreatedAt": created_at.map_or_else(|| "N/A".to_owned(), human::format_local_time),
         "Size": size,
-        "Containers": or_unknown(image.containers, image.containers.to_string()),
+        "Containers": text_if_known(image.containers, image.containers.to_string()),
         "SharedSize": format_if_shared_size_known(image.shared_size),
         "UniqueSize": format_if_shared_size_known(image.size - image.shared_size),
         "VirtualSize": size,

@@ -14,8 +14,8 @@ use crate::parse::env;
 /// Implements `skep network create`.
 pub(crate) fn create_network(node: &Node, args: &Create) -> Result<i32> {
     let (engine, request) = (node.engine(), create_request_from_flags(args)?);
-    let created_network = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
-    let id = match created_network {
+    let local_network_id = if engine.is_in_swarm() { None } else { engine.create_network_blocking(&request)? };
+    let id = match local_network_id {
         Some(id) => id,
         None => context::block_on(async { Ok(engine.create_network(&request).await?) })?,
     };

@@ -36,7 +36,7 @@ pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
     })
 }
 
-/// Runs the build and displays it in the given `progress_mode` mode.
+/// Runs the build and displays its progress as `progress_mode` specifies.
 pub(super) fn build_with_buildkit(
     node: &Node,
     args: &Build,
