@@ -76,7 +76,7 @@ fn open_log_file(path: &Path, slot: &OnceLock<File>) -> bool {
     slot.get().is_some()
 }
 
-/// Fails on a named pipe that has no reader, where a plain open would block.
+/// Opens the log file for appending. Fails on a named pipe that has no reader, where a plain open would block.
 fn open_without_waiting(path: &Path) -> io::Result<File> {
     let flags = OFlags::NONBLOCK.bits().cast_signed();
     let file = File::options().create(true).append(true).custom_flags(flags).open(path)?;

@@ -122,7 +122,7 @@ pub(crate) fn enter_rootless_namespaces(command: &Command, roots: &Roots) -> Res
     Ok(Some(namespace_guard))
 }
 
-/// Reports a failure to enter the namespaces with the command's own message format and exit code.
+/// Gives an error from the setup of a command the message format and exit code of that command.
 fn to_command_failure(command: &Command, error: anyhow::Error) -> anyhow::Error {
     match command {
         Command::Run(_) | Command::Container(OfContainer::Run(_)) => failure::to_run_command_failure("run", &error),
@@ -152,18 +152,18 @@ fn user_data_directory(read_env: impl Fn(&str) -> Option<OsString>) -> Result<Pa
 /// The run root for a user without a session: in systemd's directory, or else in a private one under /tmp.
 fn fallback_runtime_directory() -> Result<PathBuf> {
     let uid = getuid().as_raw();
-    let is_owned_by_user = |path: &Path| {
+    let is_private_directory = |path: &Path| {
         let metadata = std::fs::symlink_metadata(path);
         metadata.is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == uid && metadata.mode() & 0o077 == 0)
     };
     let run_dir = PathBuf::from(format!("/run/user/{uid}"));
-    if is_owned_by_user(&run_dir) {
+    if is_private_directory(&run_dir) {
         return Ok(run_dir.join("skep"));
     }
     let tmp_dir = PathBuf::from(format!("/tmp/skep-{uid}"));
     // The directory may already exist; its owner and mode are checked next.
     DirBuilder::new().mode(0o700).create(&tmp_dir).ok();
-    if !is_owned_by_user(&tmp_dir) {
+    if !is_private_directory(&tmp_dir) {
         bail!(
             "{} is not a private directory owned by you: set XDG_RUNTIME_DIR, or choose another with --run-root",
             tmp_dir.display()

@@ -69,17 +69,17 @@ fn print_usage_table(usages: &[TasksUsage], flags: &TopFlags) -> Result<()> {
 pub(super) fn usage_table_row(usage: &TasksUsage) -> Value {
     let (memory, memory_limit) = (usage.memory_bytes as f64, usage.memory_limit_bytes as f64);
     let is_usage_known = usage.measured > 0 || usage.running == 0;
-    let or_unknown = |text: String| if is_usage_known { text } else { UNKNOWN.to_owned() };
+    let value_or_placeholder = |text: String| if is_usage_known { text } else { UNKNOWN.to_owned() };
     json!({
         "ID": usage.id,
         "Name": usage.name,
         "Tasks": usage.running.to_string(),
         // As in Docker, 100% is one CPU.
-        "CPUPerc": or_unknown(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
-        "MemUsage": or_unknown(format!("{} / {}", human::binary_size(memory), human::binary_size(memory_limit))),
-        "MemPerc": or_unknown(format!("{:.2}%", if memory_limit > 0.0 { memory / memory_limit * 100.0 } else { 0.0 })),
-        "NetIO": or_unknown(human::format_io_pair(usage.received_bytes, usage.sent_bytes)),
-        "BlockIO": or_unknown(human::format_io_pair(usage.read_bytes, usage.written_bytes)),
+        "CPUPerc": value_or_placeholder(format!("{:.2}%", usage.nano_cpus as f64 / 1e7)),
+        "MemUsage": value_or_placeholder(format!("{} / {}", human::binary_size(memory), human::binary_size(memory_limit))),
+        "MemPerc": value_or_placeholder(format!("{:.2}%", if memory_limit > 0.0 { memory / memory_limit * 100.0 } else { 0.0 })),
+        "NetIO": value_or_placeholder(human::format_io_pair(usage.received_bytes, usage.sent_bytes)),
+        "BlockIO": value_or_placeholder(human::format_io_pair(usage.read_bytes, usage.written_bytes)),
         "Restarts": usage.restarts.to_string(),
     })
 }

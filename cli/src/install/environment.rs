@@ -28,9 +28,9 @@ pub(crate) fn apply() -> Result<Vec<String>> {
         } else if name == skep_client::HOST_VARIABLE {
             warnings.push(format!("{name} in {FILE} has no effect: set it in your shell"));
         } else if name.starts_with("SKEP_") && name != "SKEP_LOG" && std::env::var_os(&name).is_none() {
-            let is_root_setting = name == ROOT || name == RUN_ROOT;
+            let is_directory_setting = name == ROOT || name == RUN_ROOT;
             ensure!(
-                !is_root_setting || value.starts_with('/'),
+                !is_directory_setting || value.starts_with('/'),
                 "{name} in {FILE} must be an absolute path, not {value:?}"
             );
             #[allow(unsafe_code, reason = "clap and child processes read the environment")]

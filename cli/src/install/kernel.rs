@@ -1,4 +1,5 @@
-//! Applies kernel settings now that systemd otherwise applies at boot: modules and sysctls. Also updates the AppArmor profile.
+//! Loads the kernel modules and sets the sysctls during installation; systemd applies them at each later boot. Also updates the AppArmor
+//! profile.
 
 use std::fs;
 use std::path::Path;

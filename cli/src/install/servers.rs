@@ -43,8 +43,8 @@ pub(crate) fn restart_outdated(binary: &Path) -> Result<Vec<String>> {
     let servers: Vec<OutdatedServer> = pids.filter_map(|pid| OutdatedServer::inspect(pid, &binary)).collect();
     // Request all restarts first, so that the servers drain their connections concurrently.
     let restart_results: Vec<Result<()>> = servers.iter().map(OutdatedServer::request_restart).collect();
-    let warnings = servers.iter().zip(restart_results).filter_map(|(server, request)| {
-        let error = request.and_then(|()| server.wait_for_exit()).err()?;
+    let warnings = servers.iter().zip(restart_results).filter_map(|(server, request_result)| {
+        let error = request_result.and_then(|()| server.wait_for_exit()).err()?;
         Some(format!(
             "restart `skep {}` (pid {}), which still runs the old version: {error:#}",
             server.command, server.pid

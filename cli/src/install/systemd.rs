@@ -29,7 +29,7 @@ pub(crate) fn is_systemd_running() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Enables the units at the first installation. If the unit files have `unit_files_moved`, recreates the symlinks of the enabled units.
+/// Enables the units at the first installation. If `unit_files_moved` is set, recreates the symlinks of the enabled units.
 pub(crate) fn enable_units(install_state: &mut State, unit_files_moved: bool) -> Result<()> {
     let Some(systemctl) = Tool::find_in_path("systemctl") else { return Ok(()) };
     for unit in ENABLED {
@@ -88,7 +88,7 @@ pub(crate) fn restart_agent() -> Result<()> {
     Tool::find_or_fail("systemctl")?.run_for_stdout(&["try-restart", AGENT, API]).map(drop)
 }
 
-/// The PID of `skep-api.service`.
+/// The main PID of `skep-api.service`, which is 0 if the service is not running. Returns `None` without systemd.
 pub(super) fn api_pid() -> Result<Option<i32>> {
     if !is_systemd_running() {
         return Ok(None);

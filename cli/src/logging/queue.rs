@@ -42,14 +42,14 @@ impl Queue {
 
     fn run_writer(&self, mut sink: impl Write) {
         loop {
-            let mut log_queue = self.lock();
-            while log_queue.lines.is_empty() {
-                log_queue.is_behind = false;
+            let mut state = self.lock();
+            while state.lines.is_empty() {
+                state.is_behind = false;
                 self.changed.notify_all();
-                log_queue = self.changed.wait(log_queue).unwrap_or_else(PoisonError::into_inner);
+                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
             }
-            let (lines, dropped_count) = (std::mem::take(&mut log_queue.lines), std::mem::take(&mut log_queue.dropped));
-            drop(log_queue);
+            let (lines, dropped_count) = (std::mem::take(&mut state.lines), std::mem::take(&mut state.dropped));
+            drop(state);
             // There is nowhere to report a failure.
             sink.write_all(&lines).ok();
             if dropped_count > 0 {
@@ -61,14 +61,14 @@ impl Queue {
 
 impl Write for &Queue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut log_queue = self.lock();
-        if log_queue.lines.len() < BYTES_MAX {
-            log_queue.lines.extend_from_slice(line);
+        let mut state = self.lock();
+        if state.lines.len() < BYTES_MAX {
+            state.lines.extend_from_slice(line);
         } else {
-            log_queue.dropped += 1;
+            state.dropped += 1;
         }
-        log_queue.is_behind = true;
-        drop(log_queue);
+        state.is_behind = true;
+        drop(state);
         self.changed.notify_all();
         Ok(line.len())
     }
@@ -80,7 +80,7 @@ impl Write for &Queue {
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
-        drop(self.0.changed.wait_timeout_while(self.0.lock(), FLUSH_TIMEOUT, |log_queue| log_queue.is_behind));
+        drop(self.0.changed.wait_timeout_while(self.0.lock(), FLUSH_TIMEOUT, |state| state.is_behind));
     }
 }
 

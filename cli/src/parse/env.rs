@@ -20,11 +20,11 @@ pub(crate) fn resolve_bare_variables(
     variables: &[String],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let resolve_variable = |variable: &String| match variable.contains('=') {
+    let resolved = |variable: &String| match variable.contains('=') {
         true => Some(variable.clone()),
-        false => environment(variable).map(|resolve_variable| format!("{variable}={resolve_variable}")),
+        false => environment(variable).map(|resolved| format!("{variable}={resolved}")),
     };
-    variables.iter().filter_map(resolve_variable).collect()
+    variables.iter().filter_map(resolved).collect()
 }
 
 /// The user's environment, for [`resolve_bare_variables`].

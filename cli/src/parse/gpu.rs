@@ -11,7 +11,7 @@ pub(crate) fn parse_gpu_request(text: &str) -> Result<DeviceRequest, String> {
     let mut seen_keys: Vec<String> = Vec::new();
     let split_list = |value: &str| value.split(',').map(str::to_owned).collect::<Vec<_>>();
     for field in csv::split_csv_fields(text)? {
-        // A bare number is the GPU count.
+        // A field without a key, such as `2` or `all`, is the GPU count.
         let (key, value) = field.split_once('=').unwrap_or(("count", &field));
         if seen_keys.iter().any(|seen_key| seen_key == key) {
             return Err(format!("gpu request key '{key}' can be specified only once"));

@@ -98,7 +98,7 @@ pub(crate) fn parse_volume(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, resolve_relative_host_path)
 }
 
-/// Treats `./x` and `~/x` as host paths, as the docker CLI does.
+/// Makes a source that starts with `.`, such as `./data`, an absolute host path, as the Docker CLI does.
 fn resolve_relative_host_path(source: &str) -> String {
     // A remote client's directory does not exist on the nodes, so its path stays relative and is refused.
     if !source.starts_with('.') || crate::remote::is_active() {

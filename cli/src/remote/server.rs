@@ -87,10 +87,10 @@ fn run_session(
     streams: [Stream; 3],
     start_request: Start,
 ) -> Result<i32> {
-    let socket = format!("skep-remote-{:032x}", rand::random::<u128>());
-    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?)?;
+    let socket_name = format!("skep-remote-{:032x}", rand::random::<u128>());
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket_name)?)?;
     let (mut child, terminals) =
-        start_command(node, &socket, &start_request, streams).context("cannot start the command")?;
+        start_command(node, &socket_name, &start_request, streams).context("cannot start the command")?;
     let pid = Pid::from_raw(child.id() as i32);
     let (sender, events) = mpsc::channel();
     watch(control_stream.clone(), pid, &sender);
@@ -136,13 +136,13 @@ fn supervise(command_pid: Pid, terminals: &Terminals, events: &Receiver<Event>) 
 
 fn start_command(
     node: &Node,
-    socket: &str,
+    socket_name: &str,
     start_request: &Start,
     stdio_streams: [Stream; 3],
 ) -> Result<(Child, Terminals)> {
     let [stdin, stdout, stderr] = stdio_streams;
     let mut command = Command::new(context::current_binary()?);
-    command.args(node.child_process_flags()).args(["remote", "--socket", socket]).current_dir("/");
+    command.args(node.child_process_flags()).args(["remote", "--socket", socket_name]).current_dir("/");
     docker_host::force_local_target(&mut command);
     for name in DISPLAY_VARIABLES {
         // Reject values that are paths, because `TZ` can also name a file.
@@ -186,7 +186,7 @@ fn watch(mut control_stream: Stream, command_pid: Pid, events: &Sender<Event>) {
 /// Sends the command-line arguments over the child process's first connection, and relays each later connection to the remote client.
 fn relay_requests(
     listener: &UnixListener,
-    command: Pid,
+    command_pid: Pid,
     arguments: &[String],
     connection: &Connection,
     events: &Sender<Event>,
@@ -194,7 +194,7 @@ fn relay_requests(
     // Accept only connections from the command's PID, because any process can connect to an abstract socket.
     let accept_connection = || loop {
         let (socket, _) = listener.accept()?;
-        if getsockopt(&socket, sockopt::PeerCredentials)?.pid() == command.as_raw() {
+        if getsockopt(&socket, sockopt::PeerCredentials)?.pid() == command_pid.as_raw() {
             return io::Result::Ok(socket);
         }
     };

@@ -45,7 +45,8 @@ pub(super) fn run_container(containers: &Containers, args: &Run, use_systemd_cgr
     if !args.detach && !args.no_subreaper {
         nix::sys::prctl::set_child_subreaper(true)?;
     }
-    // Block signals only now, because up to this point the process may re-execute itself. Later signals are forwarded to the container.
+    // Signals are not blocked earlier, because creating the container may re-execute this process. From here on, signals are forwarded to
+    // the container.
     let signals = if args.detach { None } else { Some(Signals::block_with_sigchld()?) };
     let exit_result = match (containers.start(id), signals) {
         (Ok(()), None) => return Ok(0),

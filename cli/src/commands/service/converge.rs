@@ -80,7 +80,7 @@ pub(crate) async fn expiry(time_limit: Option<Duration>) {
     }
 }
 
-/// Waits for the services with these IDs to converge, unless the command is detached. An explicit timeout overrides `detach`.
+/// Waits for the services with these IDs to converge, unless the command is detached. A timeout or a strict wait overrides `detach`.
 pub(crate) async fn wait_unless_detached(
     swarm: &Swarm,
     service_ids: &[String],
@@ -300,7 +300,7 @@ impl StatusLines {
     /// Prints a final message that belongs to no named line.
     pub(crate) fn print_final_message(&self, text: &str) {
         if !self.quiet {
-            // Ignore a failure to write the final message to stdout, as for all progress output.
+            // As with all progress output, a failed write to stdout is ignored.
             output::print_line(text).ok();
         }
     }

@@ -471,12 +471,12 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
 
 fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt::Result {
     writeln!(text, "Resources:")?;
-    let part = |text: &mut String, title: &str, part: Option<&Amounts>| {
+    let section = |text: &mut String, title: &str, section: Option<&Amounts>| {
         let keep_positive = |amount: Option<i64>| amount.filter(|amount| *amount > 0);
-        let cpus = keep_positive(part.and_then(|part| part.nano_cpus));
-        let memory = keep_positive(part.and_then(|part| part.memory_bytes));
-        let pids = keep_positive(part.and_then(|part| part.pids));
-        let generic_resources = part.and_then(|part| part.generic_resources.as_deref());
+        let cpus = keep_positive(section.and_then(|section| section.nano_cpus));
+        let memory = keep_positive(section.and_then(|section| section.memory_bytes));
+        let pids = keep_positive(section.and_then(|section| section.pids));
+        let generic_resources = section.and_then(|section| section.generic_resources.as_deref());
         if cpus.is_some() || memory.is_some() || pids.is_some() || generic_resources.is_some() {
             writeln!(text, " {title}:")?;
         }
@@ -494,8 +494,8 @@ fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> st
         }
         Ok(())
     };
-    part(text, "Reservations", requirements.reservations.as_ref())?;
-    part(text, "Limits", requirements.limits.as_ref())?;
+    section(text, "Reservations", requirements.reservations.as_ref())?;
+    section(text, "Limits", requirements.limits.as_ref())?;
     let format_size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
     let swap_settings = [
         ("Memory swap", json!(requirements.swap_bytes.map(format_size))),
@@ -506,15 +506,15 @@ fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> st
 
 fn write_networks(text: &mut String, task: &TaskSpec, networks: &[Network]) -> std::fmt::Result {
     let Some(attachments) = &task.networks else { return Ok(()) };
-    let network_name_for = |target: &str| {
+    let network_name = |target: &str| {
         let network = networks.iter().find(|network| network.id == target);
         network.map_or_else(|| target.to_owned(), |network| network.name.clone())
     };
-    let names: Vec<String> = attachments.iter().map(|network| network_name_for(or_empty(&network.target))).collect();
+    let names: Vec<String> = attachments.iter().map(|network| network_name(or_empty(&network.target))).collect();
     writeln!(text, "Networks: {}", names.join(" "))?;
-    for (network_name_for, network_attachment) in names.iter().zip(attachments) {
+    for (network_name, network_attachment) in names.iter().zip(attachments) {
         let options = json!({"Aliases": network_attachment.aliases, "DriverOpts": network_attachment.driver_opts, "Address": network_attachment.virtual_address});
-        text.push_str(&format_settings(" ", &[(network_name_for.as_str(), options)]));
+        text.push_str(&format_settings(" ", &[(network_name.as_str(), options)]));
     }
     Ok(())
 }

@@ -109,15 +109,15 @@ fn format_plan(plan: &Plan, is_coloured: bool) -> String {
 
 /// Describes the parallelism and order of task replacement.
 fn describe_rollout(parallelism: Option<u64>, order: Option<&str>) -> String {
-    let parallelism_text = match parallelism {
+    let batch_size = match parallelism {
         None => return String::new(),
         Some(0) => "all at once".to_owned(),
         Some(1) => "one after the other".to_owned(),
-        Some(parallelism_text) => format!("{parallelism_text} at a time"),
+        Some(batch_size) => format!("{batch_size} at a time"),
     };
     match order {
-        Some("start-first") => format!(" ({parallelism_text}, each stops when the new one runs)"),
-        _ => format!(" ({parallelism_text}, each stops before the new one starts)"),
+        Some("start-first") => format!(" ({batch_size}, each stops when the new one runs)"),
+        _ => format!(" ({batch_size}, each stops before the new one starts)"),
     }
 }
 

@@ -44,13 +44,13 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         }
     }
     release_follower.report(options)?;
-    let converged_ids = release_follower.settled_services();
+    let settled_ids = release_follower.settled_services();
     // A rollback skips jobs, so "job complete" would be wrong.
     let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
-    if options.quiet || is_rollback || converged_ids.is_empty() {
+    if options.quiet || is_rollback || settled_ids.is_empty() {
         Ok(())
     } else {
-        print_final_lines(swarm, &converged_ids).await
+        print_final_lines(swarm, &settled_ids).await
     }
 }
 

@@ -93,7 +93,7 @@ async fn wait_for_ca_rotation(swarm: &Swarm, quiet: bool) -> Result<bool> {
 
 fn show_rotation_progress(status_lines: &mut StatusLines, rotation: &Rotation) {
     status_lines.set_line("desired root digest", &rotation.digest);
-    // `label_padding` is padding that aligns the two progress bars, because the second bar's label is one letter shorter.
+    // `label_padding` aligns the two progress bars, because the second bar's label is one letter shorter.
     for (name, label_padding, rotated_count) in
         [("  rotated TLS certificates", "", rotation.certificates), ("  rotated CA certificates", " ", rotation.roots)]
     {

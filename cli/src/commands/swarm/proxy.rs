@@ -42,23 +42,23 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
 /// The proxy options that the flags change; `None` if no such flag was given.
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
     // CDNs publish their networks one per line, and Traefik separates them with commas.
-    let parse_option_list = |values: &[String]| {
+    let option_list = |values: &[String]| {
         let split_values =
             values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
         (!values.is_empty()).then(|| ProxyOptionList { values: split_values.map(str::to_owned).collect() })
     };
     let options_change = ProxyOptionsChange {
-        trusted_from: parse_option_list(&flags.proxy_trusted_from),
+        trusted_from: option_list(&flags.proxy_trusted_from),
         client_ip_header: flags.proxy_client_ip_header.clone(),
         health_path: flags.proxy_health_path.clone(),
         fallback_cert_secret: flags.proxy_fallback_cert.clone(),
-        dns_solvers: parse_option_list(&flags.acme_dns),
+        dns_solvers: option_list(&flags.acme_dns),
         eab_secret: flags.acme_eab.clone(),
     };
     if options_change
         .trusted_from
         .iter()
-        .flat_map(|parse_option_list| &parse_option_list.values)
+        .flat_map(|option_list| &option_list.values)
         .any(|network| network.ends_with("/0"))
     {
         eprintln!(

@@ -46,13 +46,13 @@ pub(super) fn recover_from_quorum_loss(node: &Node, args: Recover) -> Result<i32
         force_new_cluster: true,
         ..InitRequest::default()
     };
-    let to_join = context::block_on(async {
+    let join_info = context::block_on(async {
         node.engine().swarm_init(&request, &agent_settings).await?;
         Ok(node.engine().swarm().await?.join_info(Role::Manager, false).await?)
     })?;
     output::print(&format_rejoin_instructions(
         &quorum,
-        &format_join_instructions("manager", &to_join.token, &to_join.address),
+        &format_join_instructions("manager", &join_info.token, &join_info.address),
     ))?;
     print_backup_advice(node);
     Ok(0)
@@ -119,12 +119,12 @@ fn format_recovery_warning(quorum: &Quorum) -> String {
 }
 
 /// Instructions for adding managers again.
-fn format_rejoin_instructions(quorum: &Quorum, join_command: &str) -> String {
+fn format_rejoin_instructions(quorum: &Quorum, join_instructions: &str) -> String {
     let manager_ids = |is_responding: bool| {
         let other_managers = quorum.others.iter().filter(|manager| manager.silence.is_none() == is_responding);
         other_managers.map(|manager| manager.node_id.as_str()).collect::<Vec<_>>().join(" ")
     };
-    let mut text = format!("{} is now the only manager of the swarm.\n\n{join_command}\n", quorum.own.name);
+    let mut text = format!("{} is now the only manager of the swarm.\n\n{join_instructions}\n", quorum.own.name);
     let (reachable_ids, unreachable_ids) = (manager_ids(true), manager_ids(false));
     if !unreachable_ids.is_empty() {
         text.push_str(&format!(

@@ -65,8 +65,7 @@ impl Operation {
 }
 
 impl Change {
-    /// Returns the user's requested action as text, with its verb, object type and object name. The terminal UI shows the text in the
-    /// confirmation prompt and the result message.
+    /// Describes the change for the confirmation prompt and the result message, as in `scale service web to 3`.
     pub(super) fn describe(&self) -> String {
         let (action, kind, name) = (self.operation.verb(), self.object.view.object_type_name(), &self.object.name);
         match self.operation {

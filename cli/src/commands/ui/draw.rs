@@ -176,10 +176,10 @@ fn draw_text(canvas: &mut Canvas<'_>, text: &Text) {
 
 fn draw_help_page(canvas: &mut Canvas<'_>, model: &Model) {
     canvas.draw_full_line(0, "Keys", reverse_video_style());
-    let operation_keys = change::operation_key_bindings(model.page.view)
+    let key_bindings = change::operation_key_bindings(model.page.view)
         .iter()
         .map(|(key, operation)| (key.to_string(), operation.verb().to_owned()));
-    let view_keys = operation_keys
+    let view_keys = key_bindings
         .filter(|_| model.allows_changes)
         .map(|(key, action)| (key, format!("{action}, after a question")));
     let global_keys = GLOBAL_KEY_HELP.iter().map(|(key, description)| ((*key).to_owned(), (*description).to_owned()));

@@ -188,12 +188,12 @@ impl Feed {
     /// Forwards events to the UI, and returns their object types.
     async fn forward_events(
         &self,
-        event_results: Vec<skep_engine::Result<events::EventItem>>,
+        received: Vec<skep_engine::Result<events::EventItem>>,
         event_cursor: &Cell<Timestamp>,
     ) -> Result<Vec<String>> {
         let mut messages = Vec::new();
-        for event_results in event_results {
-            match event_results? {
+        for received in received {
+            match received? {
                 events::EventItem::Event(event) => messages.push(event),
                 events::EventItem::Notice(notice) => self.sender.send_update(FeedUpdate::Missing(notice)).await,
             }

@@ -7,7 +7,8 @@
 //!           └──Subscription─────┘
 //! ```
 //!
-//! Event-driven: nothing is fetched, computed or drawn except after a key press or a change.
+//! The UI is event-driven: the screen is redrawn only after input or a change of the data. Only the problem list and resource usage are
+//! polled.
 
 mod change;
 mod draw;

@@ -178,7 +178,7 @@ impl Snapshot {
         let tasks = format!("{}/{}", count.running, service.replicas.filter(|_| !is_job).unwrap_or(count.desired));
         let (row_tone, state) = self.problems.service_state(&service.id);
         let (cpu, memory) = self.cpu_and_memory_cells(&service.id);
-        // Omit the memory limit from the cell, because it is only the nodes' total memory.
+        // Omit the memory limit from the cell, because for tasks without a limit it is only the sum of their nodes' memory.
         let memory = format!("{:>8}", memory.split(" /").next().unwrap_or_default());
         let ports = service.ports.iter().map(|port| format!("{}->{}/{}", port.published, port.target, port.protocol));
         let ports = ports.collect::<Vec<_>>().join(", ");

@@ -106,7 +106,7 @@ impl View {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tone {
     Usual,
-    /// The row's object is in a transitional state.
+    /// The row's object is in a transitional state, or the message is a warning.
     Busy,
     Bad,
     /// The display style for a task that has finished or a container that has exited.

@@ -126,13 +126,13 @@ impl PlainRenderer {
 }
 
 fn format_counter(counter: &StepCount) -> String {
-    let elapsed_seconds = counter.started.zip(counter.completed.or(counter.at)).map(|(start, end)| seconds(start, end));
-    let elapsed_seconds = elapsed_seconds
-        .filter(|elapsed_seconds| *elapsed_seconds > 0.01)
-        .map(|elapsed_seconds| format!(" {elapsed_seconds:.1}s"))
+    let elapsed = counter.started.zip(counter.completed.or(counter.at)).map(|(start, end)| seconds(start, end));
+    let elapsed = elapsed
+        .filter(|elapsed| *elapsed > 0.01)
+        .map(|elapsed| format!(" {elapsed:.1}s"))
         .unwrap_or_default();
     let done_suffix = if counter.completed.is_some() { " done" } else { "" };
-    format!("{}{}{elapsed_seconds}{done_suffix}", counter.name, format_byte_progress(counter))
+    format!("{}{}{elapsed}{done_suffix}", counter.name, format_byte_progress(counter))
 }
 
 #[cfg(test)]
