@@ -140,9 +140,9 @@ fn build_network_endpoints(
     for attachment in &task.networks {
         let id = &attachment.network_id;
         if *id == "bridge" {
-            let node_local_config =
+            let bridge_endpoint =
                 EndpointConfig { network: id.to_string(), aliases: attachment.aliases.clone(), ..Default::default() };
-            endpoints.push((false, node_local_config));
+            endpoints.push((false, bridge_endpoint));
             continue;
         }
         // The managers assign the network to this node together with the task; the task waits until that assignment arrives.

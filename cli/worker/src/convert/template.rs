@@ -80,7 +80,7 @@ impl TemplateContext {
         let build_lookup = |name: &'static str, entries: Vec<(String, String)>| {
             let missing_target = Arc::clone(&missing_target);
             let find_value = move |lookup_key: &str| match entries.iter().find(|(key, _)| key == lookup_key) {
-                Some((_, env_value)) => Ok(env_value.clone()),
+                Some((_, value)) => Ok(value.clone()),
                 // As in Docker, an unset variable expands to an empty string.
                 None if name == "env" => Ok(String::new()),
                 None => {

@@ -162,9 +162,9 @@ impl AcmeClient for Client {
         replaced_chain_pem: Option<&str>,
     ) -> Result<String, AcmeError> {
         if let Some(certificate) = replaced_chain_pem.and_then(certificate_identifier) {
-            // Fall back to a plain order, because `replaced_chain_pem` only exempts the order from rate limits. It fails if the server
-            // lacks ACME Renewal Information (ARI), if the certificate belongs to a lost account, or if a previous leader has already used
-            // it.
+            // If the replacement order is refused, fall back to a plain order: naming the replaced certificate only exempts the order from
+            // rate limits. A replacement order fails if the server lacks ACME Renewal Information (ARI), if the certificate belongs to a
+            // lost account, or if a previous leader has already ordered its replacement.
             match self.create_order(account, host, Some(certificate)).await {
                 Err(AcmeError::Protocol(_)) => {}
                 Err(AcmeError::Problem(problem))

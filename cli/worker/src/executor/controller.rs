@@ -310,12 +310,12 @@ impl Controller for TaskController {
             files.into_iter().map(|content| content.map_err(|error| render_error = Some(error)).ok()).collect();
         let file_references = blob_references(&self.task.spec.container)
             .zip(secrets_and_configs)
-            .filter(|((_, mount_reference), _)| !mount_reference.is_env);
+            .filter(|((_, file_reference), _)| !file_reference.is_env);
         // One-off tasks get no reload signal, because the signal that reloads the service would kill most other commands.
         let sends_reload_signal = !is_one_off(&self.task.service_annotations);
         let reload_signals: Vec<_> = file_references
-            .map(|((_, reference), new_content)| {
-                reference.reload_signal(new_content).filter(|_| sends_reload_signal).map(str::to_owned)
+            .map(|((_, reference), assigned_blob)| {
+                reference.reload_signal(assigned_blob).filter(|_| sends_reload_signal).map(str::to_owned)
             })
             .collect();
         self.with_container(move |executor_state, id| {

@@ -114,11 +114,11 @@ impl ImageSharing {
         &self,
         image: &Digest,
         active_pull: &Arc<ActivePull>,
-        retry_policy: Effort,
+        effort: Effort,
     ) -> (Vec<Arc<dyn Neighbour>>, Vec<String>) {
         let peers = self.0.peers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(peers) = peers else { return Default::default() };
-        let peer_sources = peers.sources(&image.to_string(), retry_policy).await;
+        let peer_sources = peers.sources(&image.to_string(), effort).await;
         let to_neighbour = |peer| Arc::new(Peer { peer, active_pull: Arc::clone(active_pull) }) as Arc<dyn Neighbour>;
         (peer_sources.peers.into_iter().map(to_neighbour).collect(), peer_sources.unreachable)
     }
@@ -195,7 +195,7 @@ fn from_store_error(error: StoreError) -> ExecutorError {
     ExecutorError::Temporary(chain_of(&error))
 }
 
-/// How an image that only this node can supply is advertised.
+/// Converts an image that only this node can supply to the form in which it is reported to the leader.
 fn to_image_location(OwnImage { tag, digest, platforms, .. }: OwnImage) -> ImagePlaces {
     let to_api_platform = |Platform { os, architecture, .. }: Platform| api::Platform { architecture, os };
     ImagePlaces {

@@ -17,8 +17,8 @@ const MAX_PERMIT_HOLD: Duration = Duration::from_millis(500);
 pub(super) struct Limiter(Semaphore);
 
 impl Limiter {
-    pub(super) fn new(at_a_time: usize) -> Self {
-        Self(Semaphore::new(at_a_time))
+    pub(super) fn new(max_concurrent: usize) -> Self {
+        Self(Semaphore::new(max_concurrent))
     }
 
     /// Like [`run_on_blocking_pool`], once a permit is available.

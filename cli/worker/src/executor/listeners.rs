@@ -25,10 +25,10 @@ const MAX_REPORTED_PORTS: usize = 200;
 /// desired network state, `intent`. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let previous_intent = {
-        let mut cached_state = executor.lock_networks();
+        let mut previous_state = executor.lock_networks();
         // If a host process occupied a published port last time, ignore the previous state so that all ports are reserved again. That
         // process may have exited since.
-        cached_state.reserved_intent.replace(intent.clone()).filter(|_| cached_state.listened.is_empty())
+        previous_state.reserved_intent.replace(intent.clone()).filter(|_| previous_state.listened.is_empty())
     };
     let ports_in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
     // Find the busy ports that a service publishes on a loopback address. For these, even a host process that listens only on loopback is a
@@ -46,16 +46,16 @@ pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeInte
             is_listened_on(*port, *protocol, on_loopback.contains(protocol_and_port))
         });
     remove_conflicting_ports(intent, &conflicting_ports);
-    let cached_state = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
-    for (protocol, port) in conflicting_ports.difference(&cached_state) {
+    let previous_state = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
+    for (protocol, port) in conflicting_ports.difference(&previous_state) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
     loopback_only_ports
 }
 
-/// Returns the ports that are already in use. If backends or services have changed since `previous_intent`, only the changed
-/// ports are checked.
+/// Reserves the routing mesh's ports, and returns those that are already in use. If `intent` differs from `previous_intent` but has the
+/// same networks, only the ports of changed services are reserved or released.
 fn reserve_changed_ports(
     held_ports: &mut HeldPorts,
     intent: &NodeIntent,

@@ -40,13 +40,13 @@ pub(super) fn configure_data_plane(
     }
     let (mut node_intent, mut rejected_networks) = build_node_intent(network, &mut executor.lock_endpoint_cache())?;
     rejected_networks.extend(reconcile_node_local_networks(executor.runtime.net(), &network_tables.networks));
-    let blocked_ports = listeners::reserve_mesh_ports(executor, &mut node_intent);
+    let loopback_only_ports = listeners::reserve_mesh_ports(executor, &mut node_intent);
     if executor.lock_networks().last_checked.is_none_or(|checked_at| checked_at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
         executor.runtime.restore_namespaces();
         executor.lock_networks().last_checked = Some(Instant::now());
     }
     let report = executor.runtime.net().apply_node(&node_intent).map_err(from_net_error)?;
-    for (protocol, port) in blocked_ports.iter().filter(|_| report.operations > 0) {
+    for (protocol, port) in loopback_only_ports.iter().filter(|_| report.operations > 0) {
         tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
                          and will receive no traffic");
     }
@@ -321,9 +321,9 @@ fn encrypted_peers(intent: &NodeIntent, keys: &[NetworkKey]) -> Option<Vec<Encry
         seal: Seal(key.derive_esp_key(source_address, destination_address)),
     };
     let encrypted_networks = intent.networks.iter().filter(|network| network.encrypted);
-    let on_them = encrypted_networks.flat_map(|network| intent.endpoints.on_network(&network.id));
+    let encrypted_endpoints = encrypted_networks.flat_map(|network| intent.endpoints.on_network(&network.id));
     let nodes: BTreeSet<Ipv4Addr> =
-        on_them.map(|endpoint| endpoint.node_address).filter(|node| *node != local_address).collect();
+        encrypted_endpoints.map(|endpoint| endpoint.node_address).filter(|node| *node != local_address).collect();
     let to_peer = |node| EncryptedPeer {
         node,
         outgoing: esp_key(outbound_key, local_address, node),

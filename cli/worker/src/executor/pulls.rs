@@ -307,7 +307,7 @@ impl Pulls {
                 tracing::warn!(error = chain_of(&error), "cannot remove unused images to make room for a pull");
                 break;
             }
-            // A concurrent image collection may have freed the disk space.
+            // Retry the pull only if images were removed, either by this collection or by a concurrent one.
             if last_removal_count != self.collector.removal_count() {
                 last_removal_count = self.collector.removal_count();
                 pull_result = run_pull().await;

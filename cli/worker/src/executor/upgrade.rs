@@ -265,7 +265,7 @@ async fn receive_binary_file(path: &Path, mut content: BoxStream<'static, Bytes>
     file.flush().await?;
     file.set_permissions(fs::Permissions::from_mode(0o755)).await?;
     file.sync_all().await?;
-    // Closed now: a file that is open for writing cannot be executed.
+    // Close the file before returning, because a file that is open for writing cannot be executed.
     drop(file.into_std().await);
     Ok(binaries::finalize_hex_digest(hasher))
 }

@@ -35,9 +35,9 @@ impl ImageGcPolicy {
 
 /// The used share of blocks or inodes, rounded up as by df(1): those reserved for root do not count as available. 0 if the file
 /// system has no limit, like btrfs for inodes.
-pub(crate) fn used_percent(total_space: u64, free_space: u64, available_space: u64) -> u8 {
-    let used_space = u128::from(total_space.saturating_sub(free_space));
-    u8::try_from((used_space * 100).div_ceil((used_space + u128::from(available_space)).max(1))).unwrap_or(100)
+pub(crate) fn used_percent(total: u64, free: u64, available: u64) -> u8 {
+    let used = u128::from(total.saturating_sub(free));
+    u8::try_from((used * 100).div_ceil((used + u128::from(available)).max(1))).unwrap_or(100)
 }
 
 /// A local image and when it was last used.

@@ -16,7 +16,7 @@ pub struct ServiceImages {
 }
 
 impl ServiceImages {
-    /// A name that is neither a reference nor an ID cannot match any image.
+    /// Parses the image names of services. A name that is neither a reference nor an ID matches no image.
     pub fn parse(names: &[String]) -> Self {
         let mut images = Self::default();
         for name in names {

@@ -130,8 +130,8 @@ fn served_targets(endpoint: &NetworkEndpoint) -> impl Iterator<Item = (TargetKey
     })
 }
 
-/// The update that takes a proxy from the entries in `previous_entries` to `entries`. If `previous_entries` is `None`, the proxy's entries
-/// are unknown and the update is complete.
+/// The update that takes a proxy from `previous_entries` to `entries`. If `previous_entries` is `None`, the proxy's entries are unknown, so
+/// the update contains all entries.
 pub(super) fn update_between(previous_entries: Option<&ProxyEntries>, entries: &ProxyEntries) -> Update {
     let Some(previous_entries) = previous_entries else {
         return Update { complete: true, put: entries.values().cloned().collect(), remove: Vec::new() };

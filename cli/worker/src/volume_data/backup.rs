@@ -105,10 +105,10 @@ impl Backup<'_> {
     ) -> Result<(Selection, u64)> {
         let entries = repository.list()?.entries;
         let saved_snapshots = match (self.find_or_upload(repository, request, &entries), self.run_post_hook_if_due()) {
-            (Err(error), Err(post_hook_error)) => {
-                return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&post_hook_error))));
+            (Err(error), Err(post_hook_outcome)) => {
+                return Err(Error::conflict(format!("{}; {}", chain_of(&error), chain_of(&post_hook_outcome))));
             }
-            (saved_snapshots, post_hook_error) => post_hook_error.and(saved_snapshots)?,
+            (saved_snapshots, post_hook_outcome) => post_hook_outcome.and(saved_snapshots)?,
         };
         if let Some(message) = self.load_state()?.post_hook_error {
             return Err(Error::conflict(message));

@@ -49,7 +49,7 @@ impl Pacer {
 struct Nonces(Mutex<VecDeque<(Instant, HeaderValue)>>);
 
 impl Nonces {
-    /// Removes a response's nonce, so that it is used only once.
+    /// Moves a response's nonce from its headers into the cache, so that the nonce is used only once.
     fn collect(&self, headers: &mut HeaderMap, now: Instant) {
         let Some(nonce) = headers.remove(REPLAY_NONCE) else { return };
         let mut nonces = lock(&self.0);
@@ -76,7 +76,7 @@ impl Transport {
     pub(super) fn new(
         server: &AcmeServer,
         mut settings: ClientSettings,
-        rate_limiter: Arc<Pacer>,
+        pacer: Arc<Pacer>,
     ) -> Result<Self, AcmeError> {
         // instant-acme panics on an invalid URL.
         let directory_uri = server.directory.parse::<Uri>().ok();
@@ -89,7 +89,7 @@ impl Transport {
             settings.certificate_bundle = Some(format!("/proc/self/fd/{}", ca_bundle_file.as_raw_fd()).into());
         }
         let client = skep_http::http_client(authority.as_str(), &settings).map_err(AcmeError::Unreachable)?;
-        Ok(Self { client, pacer: rate_limiter, nonces: Arc::default(), _roots: ca_bundle.map(Arc::new) })
+        Ok(Self { client, pacer, nonces: Arc::default(), _roots: ca_bundle.map(Arc::new) })
     }
 
     async fn send(&self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse, AcmeError> {
