@@ -57,25 +57,25 @@ fn generate_schema_tables(
                     format!("Kind::Message({message_index})")
                 }
                 Kind::Enum(enum_values) => {
-                    let find_first_release = |number| {
+                    let first_release = |number| {
                         let find_value =
                             |pool: &DescriptorPool| pool.get_enum_by_name(enum_values.full_name())?.get_value(number);
                         earlier_pools.iter().position(|pool| find_value(pool).is_some()).unwrap_or(earlier_pools.len())
                     };
                     let enum_values: Vec<_> = enum_values
                         .values()
-                        .map(|value| (value.number(), find_first_release(value.number())))
+                        .map(|value| (value.number(), first_release(value.number())))
                         .collect();
                     format!("Kind::Enum(&{enum_values:?})")
                 }
                 _ => "Kind::Value".to_owned(),
             };
-            let find_first_release =
+            let first_release =
                 earlier_pools.iter().position(|pool| has_field(pool, &message, &field)).unwrap_or(earlier_pools.len());
             let (number, name) = (field.number(), field.name());
             writeln!(
                 generated_code,
-                "        Field {{ number: {number}, name: {name:?}, since: {find_first_release}, kind: {field_kind} }},"
+                "        Field {{ number: {number}, name: {name:?}, since: {first_release}, kind: {field_kind} }},"
             )?;
         }
         writeln!(generated_code, "    ] }},")?;

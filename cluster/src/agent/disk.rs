@@ -3,9 +3,9 @@
 //! ```text
 //! STATE_DIR/tasks/TASK_ID   one api::Task with the status this node reached (protobuf)
 //! STATE_DIR/tables          api::WorkerState (protobuf)
-//! STATE_DIR/lease           until when it may run tasks that are the only ones, nanoseconds since the epoch (text)
-//! STATE_DIR/probe[.N]       for a moment, to see whether the disk has room for a container
-//! RUN_DIR/probe[.N]         the same for what a container has in memory
+//! STATE_DIR/lease           expiry of the lease for `--single` tasks, in nanoseconds since the epoch (text)
+//! STATE_DIR/probe[.N]       temporary files that test whether the disk has room for a container
+//! RUN_DIR/probe[.N]         the same test for the file system of the containers' in-memory state
 //! ```
 //! The agent is the only writer. Files are replaced by rename, so a reader sees the old or the new one.
 
@@ -305,8 +305,8 @@ fn write_state_file(path: &Path, content: &Content) -> Result<(), FileError> {
         Content::Bytes(bytes) => replace_file(bytes),
         Content::Task(bytes) => files::replace(path, bytes, 0o600, Durability::Whole),
         Content::Tables(network) => replace_file(&WorkerState::from(network.tables.clone()).encode_to_vec()),
-        Content::Probe(second_probe_path) => {
-            write_probe_files(path).and_then(|()| write_probe_files(second_probe_path))
+        Content::Probe(run_dir_probe_path) => {
+            write_probe_files(path).and_then(|()| write_probe_files(run_dir_probe_path))
         }
         Content::Nothing => match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(FileError::context("remove", path)(source)),

@@ -36,8 +36,8 @@ pub(super) struct TaskDrainer {
 }
 
 impl TaskDrainer {
-    /// Creates a drainer that asks `manager_session`, in the current session, to confirm each drain, and gives up after `max_wait`. If they cannot
-    /// be asked or are unsure, the drainer waits for the fixed delay `default_wait`.
+    /// Creates a drainer that asks the managers, through `manager_session`, to confirm each drain, and gives up after `max_wait`. If the
+    /// managers cannot be asked or are unsure, the drainer waits for the fixed delay `default_wait`.
     pub(super) fn new(
         manager_session: Option<Session>,
         default_wait: Duration,

@@ -141,7 +141,7 @@ impl Agent {
         Self { config }
     }
 
-    /// Runs until `stop_token`. Containers keep running, and the next agent adopts them. Fails if its directory is unusable.
+    /// Runs the agent until `stop_token` is cancelled. Containers keep running, and the next agent adopts them.
     ///
     /// # Errors
     /// If the worker's directory cannot be used.

@@ -90,7 +90,7 @@ impl ResyncSchedule {
     }
 }
 
-/// Applies each state from `desired` until `stop_token`, and publishes the result in `data_plane`.
+/// Applies each state from `desired` until `stop_token` is cancelled, and publishes the result in `data_plane`.
 pub(super) async fn reconcile_data_plane(
     executor: Arc<dyn Executor>,
     AgentEnv { clock, measures: metrics, .. }: AgentEnv,

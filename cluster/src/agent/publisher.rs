@@ -99,10 +99,10 @@ async fn listen_for_subscriptions(publisher: &Arc<Publisher>) -> Result<(), Stat
                 let span = tracing::info_span!("tunnel", subscription.id = id, task.id = %task_id);
                 let serve_tunnel = async move {
                     let _open_tunnel_guard = publisher.tunnels.subscribe();
-                    let container = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
+                    let controller = publisher.tasks.get(&task_id).map(|task| publisher.executor.controller(&task));
                     let (managers, clock) = (&*publisher.managers, &*publisher.clock);
                     let open_result =
-                        tunnel::open_tunnel_target(&*publisher.executor, container, tunnel_end.as_ref()).await;
+                        tunnel::open_tunnel_target(&*publisher.executor, controller, tunnel_end.as_ref()).await;
                     if let Err(status) = tunnel::relay_tunnel_to_leader(managers, clock, open_result, id.clone()).await
                     {
                         tracing::debug!(error = %status.message(), "cannot hand the tunnel to a manager");

@@ -113,7 +113,7 @@ async fn call_with_timeout_ms<T>(
     }
 }
 
-/// Runs until something fails. `on_registered` is called once the leader has registered the node.
+/// Runs one session with the leader, and returns why it ended. `on_registered` is called once the leader has registered the node.
 pub(super) async fn run_leader_session(
     config: &AgentConfig,
     worker: &mut Worker,
@@ -233,7 +233,7 @@ async fn send_heartbeats(
         let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = read_network_report.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let disk_error = check_readiness(config, shared_state);
+        let unready_reason = check_readiness(config, shared_state);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -241,7 +241,7 @@ async fn send_heartbeats(
             network_report,
             usage: task_usage,
             busy_quarters,
-            disk_trouble: disk_error,
+            disk_trouble: unready_reason,
             restart_pending,
             health: Some(config.health.report(&config.env)),
         };
@@ -306,9 +306,9 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let send_announcement = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
-        let disk_error = config.health.unready_reason(config.env.clock.instant());
+        let unready_reason = config.health.unready_reason(config.env.clock.instant());
         let last_heartbeat =
-            HeartbeatRequest { session_id, returns: true, disk_trouble: disk_error, ..HeartbeatRequest::default() };
+            HeartbeatRequest { session_id, returns: true, disk_trouble: unready_reason, ..HeartbeatRequest::default() };
         client.heartbeat(last_heartbeat).await.map_err(SessionError::from)
     };
     // If the leader misses the restart announcement, it marks the node down after the usual, shorter timeout.

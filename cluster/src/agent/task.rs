@@ -539,10 +539,10 @@ impl TaskManager {
         let retry_delay = self.retry;
         self.retry = (self.retry * 2).min(RETRY_MAX);
         let lease_left = self.remaining_lease_time().filter(|time_left| !time_left.is_zero());
-        let has_files = self.state() == TaskState::Running && self.mounts_secrets_or_configs();
+        let watch_mounted_files = self.state() == TaskState::Running && self.mounts_secrets_or_configs();
         tokio::select! {
             () = self.shared.clock.sleep(lease_left.map_or(retry_delay, |time_left| time_left.min(retry_delay))) => true,
-            changed = self.secrets.changed(), if has_files => changed.is_ok(),
+            changed = self.secrets.changed(), if watch_mounted_files => changed.is_ok(),
             changed = self.desired.changed() => changed.is_ok(),
         }
     }

@@ -53,7 +53,7 @@ pub(super) async fn relay_tunnel_to_leader(
     opened_tunnel: Result<OpenedTunnel, TunnelOpenError>,
     tunnel_id: String,
 ) -> Result<(), Status> {
-    let opening_part = match &opened_tunnel {
+    let part = match &opened_tunnel {
         Ok(opened_tunnel) => Part::Opened(TunnelOpened {
             terminal: opened_tunnel.terminal,
             takes_input: opened_tunnel.takes_input,
@@ -64,9 +64,9 @@ pub(super) async fn relay_tunnel_to_leader(
         }
     };
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
-    for opening_part in [Part::Serves(tunnel_id), opening_part] {
+    for part in [Part::Serves(tunnel_id), part] {
         // The channel has capacity for both messages.
-        let _ = sender.try_send(tunnel_message(opening_part));
+        let _ = sender.try_send(tunnel_message(part));
     }
     let channel =
         managers.channel(ConnectionKind::Alone).await.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -47,7 +47,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
         Message::Alerts(notices) => ("alerts", *notices, summary(notices)),
     };
     let title = format!("skep swarm {swarm_name}: {summary}");
-    let render_text = |bytes_max: usize, escape: fn(&str) -> String| match message {
+    let text = |bytes_max: usize, escape: fn(&str) -> String| match message {
         Message::Test => "Alerts from this swarm will arrive here.".to_owned(),
         Message::Alerts(notices) => list(notices, bytes_max - FRAME_BYTES, escape),
     };
@@ -65,16 +65,16 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
             )
         }
         AlertFormat::Slack => {
-            let render_text = format!("{title}\n\n{}", render_text(SLACK_BYTES_MAX, escape_for_slack));
+            let text = format!("{title}\n\n{}", text(SLACK_BYTES_MAX, escape_for_slack));
             // Without `link_names`, Slack finds mentions only between angle brackets.
-            let body = json!({ "text": render_text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
+            let body = json!({ "text": text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
             post_json(url, body)
         }
         AlertFormat::Discord => {
             // Markdown cannot be turned off, and a backtick cannot be escaped in a code block.
             let content = format!(
                 "```\n{title}\n\n{}\n```",
-                render_text(DISCORD_BYTES_MAX, |render_text| render_text.replace('`', "'"))
+                text(DISCORD_BYTES_MAX, |text| text.replace('`', "'"))
             );
             let body =
                 json!({ "content": content, "allowed_mentions": { "parse": [] }, "flags": DISCORD_SUPPRESS_EMBEDS });
@@ -87,7 +87,7 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
                 ("x-title", title),
                 ("x-priority", priority.into()),
             ];
-            WebhookRequest { url: url.to_owned(), headers, body: Some(render_text(NTFY_BYTES_MAX, str::to_owned)) }
+            WebhookRequest { url: url.to_owned(), headers, body: Some(text(NTFY_BYTES_MAX, str::to_owned)) }
         }
     }
 }

@@ -171,7 +171,7 @@ impl Tracker {
         }
     }
 
-    fn end_alerts(&mut self, view: &View, is_unknown: impl Fn(&Problem) -> bool, elapsed_ns: i64, now: Time) {
+    fn end_alerts(&mut self, view: &View, lacks_evidence: impl Fn(&Problem) -> bool, elapsed_ns: i64, now: Time) {
         let resolve_after_ns = Settings::of(view).resolve_after_ns;
         for (key, _) in self.alerts.iter().filter(|(_, alert)| alert.ended_ns.is_none()) {
             self.timers.entry(key.clone()).or_default();
@@ -179,7 +179,7 @@ impl Tracker {
         self.timers.retain(|key, timers| {
             let alert = self.alerts.get_mut(key).filter(|alert| alert.ended_ns.is_none());
             let problem = alert.as_ref().and_then(|alert| alert.problem.as_ref()).or(timers.problem.as_ref());
-            if self.listed.contains_key(key) || problem.is_some_and(&is_unknown) {
+            if self.listed.contains_key(key) || problem.is_some_and(&lacks_evidence) {
                 timers.absent_ns = None;
                 return true;
             }

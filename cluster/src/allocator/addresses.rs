@@ -281,24 +281,24 @@ impl AddressSpace {
         let mut address_space = Self { parts: pools, unplaced: 0, bare_nodes };
         for node in view.nodes_of_network(&network.id) {
             address_space.bare_nodes -= usize::from(node.may_take_tasks());
-            let addresses_on_network = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
-            addresses_on_network
+            let allocation = node.attachments.iter().find(|attachment| attachment.network_id == network.id);
+            allocation
                 .into_iter()
                 .for_each(|attachment| address_space.record_address_use(&attachment.address, i64::MIN, true));
         }
         for service in view.services_in_group(&ServiceGroup::AddressedOn(network.id.clone())) {
-            let addresses_on_network = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
-            addresses_on_network
+            let allocation = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
+            allocation
                 .for_each(|vip| address_space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
             // A terminated task holds its IP address only until its replacement is created. It is still recorded after that, to determine
             // which address was allocated most recently.
             let holds_address = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
-            for addresses_on_network in
-                task.networks.iter().filter(|addresses_on_network| addresses_on_network.network_id == network.id)
+            for allocation in
+                task.networks.iter().filter(|allocation| allocation.network_id == network.id)
             {
-                address_space.record_address_use(&addresses_on_network.address, task.meta.created_at_ns, holds_address);
+                address_space.record_address_use(&allocation.address, task.meta.created_at_ns, holds_address);
                 address_space.unplaced += usize::from(is_task_awaiting_node(task));
             }
         }

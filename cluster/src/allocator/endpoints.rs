@@ -236,7 +236,7 @@ fn allocate_endpoint(
     for network in needed_networks {
         let existing_vip = current_vips
             .iter()
-            .find(|current_vip| current_vip.network_id == *network && address_spaces.is_network_ready(network));
+            .find(|service_vip| service_vip.network_id == *network && address_spaces.is_network_ready(network));
         let existing_vip = existing_vip.filter(|vip| {
             requested_address(network).is_none_or(|address| {
                 parse_address_without_prefix(address) == parse_address_without_prefix(&vip.address)
@@ -253,8 +253,8 @@ fn allocate_endpoint(
             Ok(address) => virtual_ips.push(VirtualIp { network_id: network.clone(), address }),
             Err(reason) => {
                 // The addresses just allocated will not be committed: release them, except requested ones, which may be reserved.
-                for vip in virtual_ips.iter().filter(|current_vip| {
-                    !current_vips.contains(current_vip) && requested_address(&current_vip.network_id).is_none()
+                for vip in virtual_ips.iter().filter(|service_vip| {
+                    !current_vips.contains(service_vip) && requested_address(&service_vip.network_id).is_none()
                 }) {
                     address_spaces.release_uncommitted_address(&vip.network_id, &vip.address);
                 }
