@@ -50,7 +50,7 @@ impl NodeReports {
             .map_or(0, |health| health.time_ns.saturating_sub(now_ns).clamp(-max_offset_ns, max_offset_ns));
         let health = health.map(bounded);
         let mut health_reports = self.lock();
-        // A delayed heartbeat makes the node's clock look slow, so the smaller of the last two measured clock offsets is used.
+        // A delayed heartbeat makes the node's clock look slow, so of the last two measured offsets, use the one closer to zero.
         let previous_sample = health_reports.get(node).filter(|report| report.health.is_some());
         let previous_sample = previous_sample.map_or(offset_sample_ns, |report| report.last_clock_sample_ns);
         let clock_offset_ns = std::cmp::min_by_key(previous_sample, offset_sample_ns, |offset| offset.abs());

@@ -81,7 +81,7 @@ pub(crate) trait Reconciler: Send + 'static {
 /// Timing of [`run_reconciler`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReconcileTiming {
-    /// How long no commit must arrive before the reconciler runs.
+    /// The period without commits that must pass before the reconciler runs.
     pub debounce: Duration,
     /// The longest time that debouncing may delay a reconciler run, measured from the first unprocessed store commit.
     pub debounce_max: Duration,

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use crate::env::Clock;
 
-/// How long a client gets to receive the reason why its stream ends. A slower one only loses the stream.
+/// How long a client has to receive the reason why its stream ends. A slower client loses the stream without learning the reason.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 /// The running stream tasks. Each ends when its own token is cancelled; [`StreamTasks::wait_or_abort_all`] waits for that.

@@ -89,8 +89,8 @@ impl Tunnel {
         relay_bytes(io, self.parts, self.sender, |_| ready(()), &Notify::new(), pending()).await
     }
 
-    /// As [`Tunnel::relay_bytes`], for an accepted connection. Once that stops reading, the tunnel is closed and the
-    /// remaining data is not fetched.
+    /// Like [`Tunnel::relay_bytes`], but for an accepted connection. Once that connection's peer stops reading, the tunnel is closed and
+    /// the remaining data is not fetched.
     ///
     /// # Errors
     /// Same errors as [`Tunnel::relay_bytes`].
@@ -124,7 +124,7 @@ pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
 ) -> Result<(), Error> {
     relay_both_ways(io, &mut parts, &sender, on_signal, reader_closed, drain_timeout).await?;
     drop(sender);
-    // Closing before the other side does could cut off the last data sent.
+    // Wait for the remote end to close its stream. Closing this end first could cut off the last data sent.
     while parts.next().await.is_some_and(|part| part.is_ok()) {}
     Ok(())
 }

@@ -15,7 +15,7 @@ pub(super) struct TaskGroup {
 }
 
 impl TaskGroup {
-    /// Creates a group whose tasks run until `stop_token`. A task that may cancel its own token must be given a child token of
+    /// Creates a group whose tasks run until `stop_token` is cancelled. A task that may cancel its own token must be given a child token of
     /// `stop_token`.
     pub(super) fn new(stop_token: CancellationToken) -> Self {
         Self { stop: stop_token, tasks: TaskTracker::new(), failure: watch::Sender::new(None) }

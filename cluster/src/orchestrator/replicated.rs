@@ -71,11 +71,11 @@ fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec
         (0..slots.len()).partition(|&index| slots[index].has_running_task());
     let node_id_of = |index: usize| slots[index].current_task().map_or("", |task| task.node_id.as_str());
     if view.uses_binpack_placement(&service.spec.task) {
-        let mut tasks: BTreeMap<&str, usize> = running_indexes.iter().map(|&index| (node_id_of(index), 0)).collect();
-        tasks
+        let mut task_counts: BTreeMap<&str, usize> = running_indexes.iter().map(|&index| (node_id_of(index), 0)).collect();
+        task_counts
             .iter_mut()
             .for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_desired_to_run()).count());
-        running_indexes.sort_by_key(|&index| (Reverse(tasks.get(node_id_of(index)).copied()), node_id_of(index)));
+        running_indexes.sort_by_key(|&index| (Reverse(task_counts.get(node_id_of(index)).copied()), node_id_of(index)));
     } else {
         interleave_by_group(&mut running_indexes, node_id_of);
     }

@@ -382,13 +382,13 @@ pub(super) fn new_replacement_task(
 fn release_waiting_task(
     context: &Context<'_>,
     task: &Task,
-    SlotInputs { stopping_ns, order: start_order, occupant: slot_blocker, .. }: SlotInputs<'_>,
+    SlotInputs { stopping_ns, order: start_order, occupant, .. }: SlotInputs<'_>,
     decision: &mut Decision,
 ) -> Option<StoreAction> {
     if let Some((reason, text)) = start_order.hold_reason.as_ref().filter(|_| !task.waits_for.is_empty()) {
         return (*text != task.waits_for).then(|| update(task.clone().with_waits_for(*reason, text)));
     }
-    if let Some(Occupant { until_ns, reason }) = slot_blocker {
+    if let Some(Occupant { until_ns, reason }) = occupant {
         if *until_ns < i64::MAX {
             decision.schedule_wakeup(*until_ns);
         }

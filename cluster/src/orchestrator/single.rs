@@ -58,9 +58,9 @@ fn removed_same_name_service_tasks<'a>(view: &'a View, service: &'a Service) -> 
 }
 
 fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<Occupant> {
-    let was_let_go = !(task.is_desired_to_run() && task.desired_state == TaskState::Ready);
+    let was_released = !(task.is_desired_to_run() && task.desired_state == TaskState::Ready);
     let may_run = task.is_on_its_node() || task.state() == TaskState::Orphaned;
-    if !was_let_go || !may_run || task.node_id.is_empty() {
+    if !was_released || !may_run || task.node_id.is_empty() {
         return None;
     }
     let (since_ns, name) = match context.view.nodes().get(&task.node_id) {
@@ -79,8 +79,8 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),
         None => (context.now_ns, task.node_id.as_str()),
     };
-    let alone_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
-    let until_ns = since_ns.max(context.leader_since_ns).saturating_add(alone_ns);
+    let self_fence_wait_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
+    let until_ns = since_ns.max(context.leader_since_ns).saturating_add(self_fence_wait_ns);
     let reason = format!("waits until node {name} has surely stopped the task before it");
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })
 }

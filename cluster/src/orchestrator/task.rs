@@ -10,8 +10,8 @@ use crate::reconciler::IdSource;
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::create as store_create;
 
-/// A new task with the service's current specification. With `is_start_deferred`, or if it is `--single`, it stays READY until the
-/// orchestrator releases it.
+/// Builds a task with the service's current spec. If `is_start_deferred` is set or the service is `--single`, the task stays READY until
+/// the orchestrator releases it.
 pub(crate) fn new_task_for_slot(
     context: &Context<'_>,
     service: &Service,

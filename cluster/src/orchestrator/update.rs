@@ -383,14 +383,14 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `service_id`.
 fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, address: &str) -> Option<String> {
-    let is_same_address = |network_id: &NetworkId, other_address: &str| {
-        network_id == network && other_address.split('/').next() == address.split('/').next()
+    let is_same_address = |network_id: &NetworkId, other: &str| {
+        network_id == network && other.split('/').next() == address.split('/').next()
     };
-    let mut other_services = view.services().values().filter(|other_address| other_address.id.as_str() != service_id);
-    if let Some(other_address) =
+    let mut other_services = view.services().values().filter(|other| other.id.as_str() != service_id);
+    if let Some(other) =
         other_services.find(|it| it.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
     {
-        return Some(format!("service {}", other_address.name()));
+        return Some(format!("service {}", other.name()));
     }
     let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
     if let Some(task) =

@@ -93,8 +93,8 @@ impl Monitor {
         let mut previously_open = std::mem::take(&mut history.open);
         for problem in &mut evaluation.problems {
             let key = (problem.kind.clone(), problem.object_id.clone());
-            let seen_ns = previously_open.remove(&key).map(|open_problem| open_problem.since_ns);
-            let candidate_start_times = [Some(problem.since_ns), seen_ns, view.problem_opened_ns(problem)];
+            let previous_since_ns = previously_open.remove(&key).map(|open_problem| open_problem.since_ns);
+            let candidate_start_times = [Some(problem.since_ns), previous_since_ns, view.problem_opened_ns(problem)];
             problem.since_ns =
                 candidate_start_times.into_iter().flatten().filter(|time_ns| *time_ns > 0).fold(now_ns, i64::min);
             problem.is_silenced = view.is_silenced(problem, now_ns);

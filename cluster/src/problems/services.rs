@@ -93,13 +93,13 @@ impl<'a> Subject<'a> {
         Self { context, service, tasks, failures, verdict: OnceCell::new(), has_stopping_task: OnceCell::new() }
     }
 
-    fn check(&self, problem_report: &mut Evaluation) -> Summary {
-        self.failures.check_memory(self.context, self.service, problem_report);
+    fn check(&self, evaluation: &mut Evaluation) -> Summary {
+        self.failures.check_memory(self.context, self.service, evaluation);
         if self.service.spec.mode.is_job() {
-            return jobs::check(self, problem_report);
+            return jobs::check(self, evaluation);
         }
-        updates::check_service(self, problem_report);
-        replicas::check(self, problem_report)
+        updates::check_service(self, evaluation);
+        replicas::check(self, evaluation)
     }
 
     /// The outcome that a deploy waiting for this service would report, and the reason.

@@ -46,7 +46,7 @@ pub(super) enum TailState {
     Damaged,
 }
 
-/// Reads a whole file, as far as it can be read.
+/// Parses the contents of a log file up to the last valid record, and classifies the bytes that follow it.
 pub(super) fn parse_log_contents(content: &[u8], key: &DiskKey) -> LogContents {
     let mut memory_log = InMemoryLog::default();
     if !content.starts_with(HEADER) {

@@ -51,8 +51,8 @@ impl LeaderContact {
         *self.at.lock().unwrap_or_else(PoisonError::into_inner) = self.clock.instant();
     }
 
-    fn record_pre_vote_signal(&self, sign: PreVoteSignal, member: RaftId) {
-        self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((sign, member), self.clock.instant());
+    fn record_pre_vote_signal(&self, signal: PreVoteSignal, member: RaftId) {
+        self.signs.lock().unwrap_or_else(PoisonError::into_inner).insert((signal, member), self.clock.instant());
     }
 
     /// Whether `member` has sent the given pre-vote `signal` within the duration `max_age`.
@@ -93,8 +93,8 @@ impl Elections {
         if self.leadership.borrow().leading {
             return PreVoteResponse::Leads;
         }
-        let hears_of_none = self.contact.time_since_contact() > self.timing.leader_lease_duration();
-        if hears_of_none && candidate.last_log_id >= self.log.last_log_id() {
+        let has_lost_leader = self.contact.time_since_contact() > self.timing.leader_lease_duration();
+        if has_lost_leader && candidate.last_log_id >= self.log.last_log_id() {
             PreVoteResponse::Yes
         } else {
             PreVoteResponse::No

@@ -136,7 +136,7 @@ impl Log {
         self.tip.subscribe()
     }
 
-    /// Nothing was ever written: this member has not been part of a swarm yet.
+    /// Whether nothing was ever written to the log, which means that this member has not been part of a swarm yet.
     pub(super) fn was_never_written(&self) -> bool {
         let memory_log = self.memory.read().unwrap_or_else(PoisonError::into_inner);
         memory_log.vote.is_none() && memory_log.purged.is_none() && memory_log.entries.is_empty()

@@ -104,7 +104,7 @@ impl StateMachine {
     }
 
     fn update_agreed_schema_version(&self, view: &View) {
-        // Without a cluster object, the schema version that all managers support is unknown, however new this release is.
+        // Without a cluster object, the schema version that all managers support is unknown, so assume 0, however new this release is.
         self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
 

@@ -56,7 +56,7 @@ struct PeerStatus {
     level: u32,
     /// The time scale that the peer last reported, in percent.
     limits_percent: u64,
-    /// The last call got no response. Only changes of this are logged.
+    /// Whether the last call got no response. A message is logged only when this flag changes.
     silent: bool,
     /// When and why the peer last rejected a call, unless it has responded since.
     refusal: Option<(Instant, String)>,

@@ -544,9 +544,8 @@ impl Drop for InFlightBytes {
     }
 }
 
-/// openraft lets a restarted leader continue in its term. If its files lack entries that it has sent, it reuses their
-/// indexes, and followers mistake the new entries for those they have. So it must be re-elected, unless it is the only
-/// member.
+/// Makes a restarted leader stand for election again, unless it is the only member. openraft would let it continue in its term. If its
+/// files lack entries that it has sent, it would reuse their indexes, and followers would mistake the new entries for those they have.
 async fn force_reelection(id: RaftId, mut log: Log, state_machine: &mut StateMachine) -> Result<(), RaftError> {
     let stored_membership = StorageHelper::<TypeConfig, _, _>::new(&mut log, state_machine).get_membership().await;
     let stored_membership = stored_membership.map_err(|error| RaftError::Core(error.to_string()))?;
@@ -613,7 +612,7 @@ fn members(metrics: &RaftMetrics<RaftId, Node>) -> Vec<Member> {
         .collect()
 }
 
-/// Keeps [`Leadership`] up to date: openraft itself never lets go of the leadership when it is cut off.
+/// Keeps [`Leadership`] up to date, because openraft's leader never steps down by itself when it is cut off from the quorum.
 async fn track_leadership(
     mut metrics: watch::Receiver<RaftMetrics<RaftId, Node>>,
     sender: watch::Sender<Leadership>,

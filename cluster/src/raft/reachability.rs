@@ -54,14 +54,14 @@ impl ReachabilityMonitor {
 
     /// Periodically checks the leader's inbound port and its disk, for as long as this future is polled.
     pub(crate) async fn run_periodic_checks(&self) {
-        let port = async {
+        let port_checks = async {
             loop {
                 self.sleep_scaled(CHECK_INTERVAL_MS).await;
                 self.check_leader_reachability().await;
             }
         };
         let mut has_handed_over = self.has_handed_over_for_space.lock().await;
-        tokio::join!(port, self.raft.hand_over_when_disk_is_full(&mut has_handed_over));
+        tokio::join!(port_checks, self.raft.hand_over_when_disk_is_full(&mut has_handed_over));
     }
 
     /// Transfers Raft leadership if most managers cannot connect to this leader. Returns true if the nodes' heartbeat timeouts should be
@@ -113,7 +113,7 @@ impl ReachabilityMonitor {
 
     /// The first voter to respond, if it reports that it cannot connect to this member.
     async fn find_voter_unable_to_connect(&self, voters: &[Member]) -> Option<RaftId> {
-        // With two voters, the other could not lead without connecting to this one.
+        // Skip the check with fewer than three voters: the other voter could not lead without connecting to this one.
         if voters.len() < 3 {
             return None;
         }

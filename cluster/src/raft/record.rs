@@ -97,9 +97,9 @@ pub(super) fn is_torn_write(tail: &[u8], file_offset: usize, record_number: u64,
     };
     let has_decryptable_record = || {
         frame_offsets().any(|offset| {
-            let swallowed_max = (offset / RECORD_BYTES_MIN) as u64;
+            let max_lost_records = (offset / RECORD_BYTES_MIN) as u64;
             bytes_after_frame(&tail[offset..]).is_some()
-                && (record_number + 1..=record_number + swallowed_max.max(1))
+                && (record_number + 1..=record_number + max_lost_records.max(1))
                     .any(|later_number| decode_record(&tail[offset..], later_number, key).is_some())
         })
     };

@@ -38,7 +38,8 @@ use crate::store::{AdmissionState, View};
 /// Gives a stack deploy access to the control API's validation, so that its changes to services, secrets and configs are checked like
 /// direct API requests.
 pub(crate) trait Validator {
-    /// The service `id` as created or updated with `spec`. Its routes may conflict with those of the services in `peer_service_ids`.
+    /// Validates `spec`, and returns the service `id` as it would be created or updated with it. Its routes may conflict with those of the
+    /// services in `peer_service_ids`.
     fn with_spec(
         &self,
         view: &View,

@@ -88,8 +88,8 @@ impl Pass<'_> {
     /// Checks the convergence of a service whose new spec has already been applied, and updates its `ReleaseStage` accordingly.
     fn judge(&mut self, service_index: usize) {
         let release_stage = self.entry(service_index).stage();
-        let has_spec = matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
-        if !has_spec || release_stage == ReleaseStage::Done && self.service(service_index).is_none() {
+        let is_spec_applied = matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
+        if !is_spec_applied || release_stage == ReleaseStage::Done && self.service(service_index).is_none() {
             return;
         }
         let Some(service) = self.service(service_index) else {
@@ -146,7 +146,8 @@ impl Pass<'_> {
             }
     }
 
-    /// Whether a changed service has failed or keeps crashing since it converged. Without a limit, waiting for it might never end.
+    /// Whether a changed service has failed or keeps crashing since it converged. Always false without a progress timeout, because the wait
+    /// for its recovery might never end.
     fn has_broken_down(&mut self, index: usize, service: &Service) -> bool {
         if self.options.progress_timeout_ns == 0 || self.entry(index).action() == ReleaseAction::Keep {
             return false;

@@ -1,4 +1,4 @@
-//! Judges whether a service has converged, is working towards that, is stalled or has failed. Pure.
+//! Judges whether a service has converged, is working towards that, is stalled or has failed. This module does no I/O.
 //!
 //! A slow service is not stalled, because a pull, a running job or a health check's start period may take any time. A service is stalled
 //! when a task is blocked or keeps failing, and no other task is making progress.

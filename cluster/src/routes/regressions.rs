@@ -26,7 +26,7 @@ pub(crate) fn check_no_route_breaks(
     old_routes.breakage_in(&new_routes).map_or(Ok(()), |message| Err(Error::bad_argument(message)))
 }
 
-/// Finds the routes that the `new_config` configuration would expose or stop serving, and describes the effect on each.
+/// Finds the routes that `new_config` would expose or stop serving, and describes the effect on each.
 pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTreeMap<String, String> {
     let stored_config = view.record::<TraefikConfig>("");
     let serves_traefik_routes = view.reads_traefik_labels() && view.enabled_proxy().is_some();
@@ -58,13 +58,13 @@ pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTree
             _ => {}
         }
     }
-    let had_restrictions = !old_config.static_options.is_empty()
+    let may_lift_restrictions = !old_config.static_options.is_empty()
         && old_config.static_options != new_config.static_options
         || old_config.dynamic_options.keys().any(|key| !new_config.dynamic_options.contains_key(key));
     for key in new_routes.keys().filter(|key| !old_routes.contains_key(key)) {
         if key.2 == Schemes::Http && old_routes.contains_key(&(key.0, key.1.clone(), Schemes::Https)) {
             add_regression(key, "it would also be served over plain HTTP");
-        } else if had_restrictions {
+        } else if may_lift_restrictions {
             add_regression(key, "it is hidden, redirected or refused now, and would be served");
         }
     }

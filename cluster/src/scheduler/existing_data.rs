@@ -26,7 +26,7 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
             let satisfies_constraints = task.spec.constraint_filter();
             let is_on_eligible_node =
                 |volume_copy: &&VolumeCopy| view.node(&volume_copy.node_id).is_some_and(&satisfies_constraints);
-            let used_before = view.copies_of_slot(task, None).into_iter().find(is_on_eligible_node);
+            let previous_copy = view.copies_of_slot(task, None).into_iter().find(is_on_eligible_node);
             let volume_copies = inheritable_copies(view, service, task);
             // Among the nodes' volumes that this replica number has used, prefer one that no other replica number has used. A volume that
             // other replicas also used is probably needed by one of them.
@@ -38,7 +38,7 @@ pub(super) fn nodes_with_existing_data<'a>(view: &'a View, service: &'a Service)
                 same_slot_copies.min_by_key(|volume_copy| volume_copy.parsed_slots().any(|(_, slot)| slot != task.slot))
             };
             node_by_slot.extend(
-                used_before.or_else(find_same_slot_copy).map(|volume_copy| (task.slot, volume_copy.node_id.as_str())),
+                previous_copy.or_else(find_same_slot_copy).map(|volume_copy| (task.slot, volume_copy.node_id.as_str())),
             );
             candidates_by_slot.insert(task.slot, (task, volume_copies));
         }

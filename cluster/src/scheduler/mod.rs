@@ -214,8 +214,8 @@ impl<'a> SchedulingPass<'a> {
             |task: &Task| task.desired_state == TaskState::Ready && !task.spec.placement.spread.is_empty();
         let deferrable_slots: BTreeSet<u64> = tasks
             .iter()
-            .filter(|pending_task| may_be_deferred(pending_task))
-            .map(|pending_task| pending_task.slot)
+            .filter(|service_task| may_be_deferred(service_task))
+            .map(|service_task| service_task.slot)
             .collect();
         if deferrable_slots.is_empty() {
             return Vec::new();
@@ -224,15 +224,15 @@ impl<'a> SchedulingPass<'a> {
             matches!(filter.reject_reason(info), Some(RejectReason::Resources | RejectReason::HostPort))
         };
         let service_tasks =
-            self.affinity_rules.view.tasks_of_service(&filter.service).map(|pending_task| &**pending_task);
-        let stopping_tasks = service_tasks.filter(|pending_task| {
-            !pending_task.is_desired_to_run()
-                && pending_task.is_on_its_node()
-                && deferrable_slots.contains(&pending_task.slot)
+            self.affinity_rules.view.tasks_of_service(&filter.service).map(|service_task| &**service_task);
+        let stopping_tasks = service_tasks.filter(|service_task| {
+            !service_task.is_desired_to_run()
+                && service_task.is_on_its_node()
+                && deferrable_slots.contains(&service_task.slot)
         });
         let blocking_tasks: Vec<&Task> =
-            stopping_tasks.filter(|pending_task| self.nodes.get(&pending_task.node_id).is_some_and(is_full)).collect();
-        let blocked_slots: BTreeSet<u64> = blocking_tasks.iter().map(|pending_task| pending_task.slot).collect();
+            stopping_tasks.filter(|service_task| self.nodes.get(&service_task.node_id).is_some_and(is_full)).collect();
+        let blocked_slots: BTreeSet<u64> = blocking_tasks.iter().map(|service_task| service_task.slot).collect();
         tasks.retain(|task| !may_be_deferred(task) || !blocked_slots.contains(&task.slot));
         blocking_tasks
     }

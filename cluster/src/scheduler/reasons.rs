@@ -13,7 +13,7 @@ use crate::model::{Node, NodeAvailability, Platform, ResourceKind};
 /// Maximum number of constraints listed in a message.
 const LISTED_MAX: usize = 3;
 
-/// "no suitable node (…)": the most frequent reason first.
+/// Builds the "no suitable node (…)" message, with the most frequent reason first.
 pub(super) fn explain_unschedulable<'n>(filter: &Filter, nodes: impl IntoIterator<Item = &'n NodeInfo>) -> String {
     let mut rejected_nodes: BTreeMap<RejectReason, Vec<&NodeInfo>> = BTreeMap::new();
     for info in nodes {
@@ -69,12 +69,12 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
             let missing_summary = missing_summary
                 .into_iter()
                 .take(LISTED_MAX)
-                .map(|(format_platform, count)| format!("{format_platform} on {count}"));
+                .map(|(label, count)| format!("{label} on {count}"));
             format!("devices missing on {node_count} ({})", missing_summary.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {
-            let format_platform = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
-            let platforms: Vec<String> = filter.platforms.iter().map(format_platform).collect();
+            let label = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
+            let platforms: Vec<String> = filter.platforms.iter().map(label).collect();
             format!("unsupported platform on {node_count} (the image is for {})", platforms.join(", "))
         }
         RejectReason::Release => {

@@ -68,7 +68,7 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
     let is_predecessor_task = |other_task: &Task| match view
         .services()
         .get(&other_task.service_id)
-        .filter(|other_service| !other_service.pending_delete)
+        .filter(|other| !other.pending_delete)
     {
         None => true,
         // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
@@ -80,7 +80,7 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
     let mut node_tasks = view
         .tasks_of_node(&node.id)
         .map(AsRef::as_ref)
-        .filter(|other_service: &&Task| other_service.is_on_its_node() && !node.is_down());
+        .filter(|other: &&Task| other.is_on_its_node() && !node.is_down());
     node_tasks.find(|other_task| is_predecessor_task(other_task) && task.shares_writable_volume(other_task, Some(node)))
 }
 

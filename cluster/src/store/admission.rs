@@ -21,8 +21,8 @@ pub(crate) enum AdmissionState {
     Admitted,
     /// Only the previous spec may run.
     Withheld,
-    /// The service is waiting for its `--after` dependencies and has no earlier spec to run meanwhile. Either the service is new, or this
-    /// is a new run of a one-time job.
+    /// No spec has been admitted yet, so the service has nothing to run while it waits for any `--after` dependencies. Either no task of
+    /// the service has been allowed to start yet, or this is a new run of a one-time job.
     Never,
 }
 
@@ -90,8 +90,8 @@ impl View {
         Cow::Owned(effective_service)
     }
 
-    /// Returns the stored record that allows the service to run despite its `--after` dependencies. Returns `None` unless it applies to the
-    /// current spec or, for a one-time job, to the current run.
+    /// Returns the service's stored `Admission` record, which lets its tasks start. Returns `None` unless the record applies to the current
+    /// spec or, for a one-time job, to the current run.
     pub(crate) fn current_admission(&self, service: &Service) -> Option<&Admission> {
         self.record::<Admission>(&service.id).filter(|admission_record| match service.is_one_time_job() {
             true => admission_record.job_iteration == service.job_iteration(),
@@ -119,9 +119,9 @@ impl View {
             |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
         let is_waiting = service.has_waiting_status()
             || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| waits_for_dependency(task));
-        let is_task_current =
+        let is_active_or_from_update =
             |task: &Task| task.is_desired_to_run() || task.spec_version >= service.update_start_spec_version();
-        !is_waiting && self.admitted_tasks(service).any(|task| is_task_current(task) && is_current(task))
+        !is_waiting && self.admitted_tasks(service).any(|task| is_active_or_from_update(task) && is_current(task))
     }
 
     /// Returns the store action that records that the `--after` conditions are met for the service's current spec and, for a one-time job,

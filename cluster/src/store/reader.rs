@@ -25,7 +25,7 @@ pub(crate) struct ViewChanges {
     pub(crate) altered: BTreeSet<NodeId>,
     /// Networks that have changed.
     pub(crate) networks: BTreeSet<NetworkId>,
-    /// A volume copy or operation has changed.
+    /// Whether any volume copy, volume operation or generic record has changed.
     pub(crate) volumes: bool,
 }
 

@@ -174,7 +174,7 @@ fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<Stor
     Ok(StoreTransaction::decode(downgraded_bytes.as_slice()).unwrap_or_default())
 }
 
-/// Copies those fields of an encoded `message` that exist at schema `schema_version`.
+/// Copies to `output` those fields of an encoded `message` that exist at `schema_version`.
 fn copy_known_fields(
     message: &Message,
     mut bytes: &[u8],

@@ -12,7 +12,7 @@ pub(super) const MANAGER_UNIT: &str = "swarm-manager";
 /// Organisational unit in a worker's certificate.
 pub(super) const WORKER_UNIT: &str = "swarm-worker";
 
-/// The node that made a request, whichever manager passed it on. In the extensions of every authenticated request.
+/// The node that made a request, even if a manager forwarded it. Every authenticated request carries a `Caller` in its extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     /// The node ID, from the certificate's CN.

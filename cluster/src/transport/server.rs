@@ -178,7 +178,7 @@ pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListen
     Ok(listener)
 }
 
-/// Serves `service` on `listener` until `stop_token`. Every request carries a [`Peer`] in its extensions.
+/// Serves `service` on `listener` until `stop_token` is cancelled. Every request carries a [`Peer`] in its extensions.
 ///
 /// # Errors
 /// If the server itself fails; errors on individual connections do not count.

@@ -30,9 +30,9 @@ pub(super) fn move_off_drained_nodes(
             match plan_drain_move(view, service, task.slot, pinned_node, now_ns, decision) {
                 Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
                 Err((reason, blocking_message)) => {
-                    let waits_out = format!("stays on its drained node: {blocking_message}");
-                    if task.is_running_as_desired() && task.node_id == pinned_node.id && task.waits_out != waits_out {
-                        decision.push_action(update(Task::clone(task).with_waits_out(reason, &waits_out)));
+                    let stay_reason = format!("stays on its drained node: {blocking_message}");
+                    if task.is_running_as_desired() && task.node_id == pinned_node.id && task.waits_out != stay_reason {
+                        decision.push_action(update(Task::clone(task).with_waits_out(reason, &stay_reason)));
                     }
                 }
             }

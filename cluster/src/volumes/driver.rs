@@ -38,7 +38,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Runs until `stop_token`, which cancels the steps in progress.
+    /// Runs until `stop_token` is cancelled, which also cancels the steps in progress.
     pub(crate) async fn run(self, stop_token: CancellationToken) {
         stop_token.run_until_cancelled(futures::future::join(self.run_jobs(), probes::run(&self))).await;
     }

@@ -63,9 +63,9 @@ pub(super) fn is_reported(view: &View, subject: Subject<'_>, operation: &VolumeO
 /// Adds health entries for the backup policies of services that have not started a task yet.
 fn add_policies_without_data(view: &View, health_entries: &mut Vec<BackupHealth>) {
     let slots = view.volume_copies().values().flat_map(|copy| copy.parsed_slots());
-    let with_data: BTreeSet<&str> = slots.map(|(name, _)| name).collect();
+    let services_with_data: BTreeSet<&str> = slots.map(|(name, _)| name).collect();
     for service in view.services().values().filter(|it| !it.pending_delete && !it.spec.backups.is_empty()) {
-        if !with_data.contains(service.name()) {
+        if !services_with_data.contains(service.name()) {
             health_entries.extend(service.spec.backups.iter().map(|policy| BackupHealth {
                 target: policy.target.clone(),
                 volume: policy.volume.clone(),

@@ -155,10 +155,10 @@ pub(super) fn check_slots_fit(
     now_ns: i64,
 ) -> Result<(), Error> {
     let source_node_id = &operation.source;
-    let mut using_slots =
+    let mut mounting_slots =
         view.volume_users(&view.connected_volumes(&operation.volumes, source_node_id), source_node_id);
-    using_slots.retain(|(_, slot)| *slot != 0);
-    for task in using_slots.iter().map(|(service, slot)| service.sample_task(*slot)) {
+    mounting_slots.retain(|(_, slot)| *slot != 0);
+    for task in mounting_slots.iter().map(|(service, slot)| service.sample_task(*slot)) {
         if task.volume_names(view.node(source_node_id)) != task.volume_names(Some(destination_node)) {
             let slot = task.slot_name();
             return Err(Error::conflict(format!(
@@ -166,7 +166,7 @@ pub(super) fn check_slots_fit(
             )));
         }
     }
-    let suitable_nodes = nodes_for_slots(view, &using_slots, |node| node.id == destination_node.id, now_ns);
+    let suitable_nodes = nodes_for_slots(view, &mounting_slots, |node| node.id == destination_node.id, now_ns);
     suitable_nodes
         .map(drop)
         .map_err(|reason| Error::conflict(format!("node {} cannot run {reason}", destination_node.hostname())))
@@ -180,22 +180,22 @@ fn plan_backup(
 ) -> VolumeOperation {
     let backup_copies = backup_set(view, copy);
     let policies = merged_policies(view, &backup_copies);
-    let inherited_policy = policies.iter().max_by_key(|(_, candidate_policy)| {
+    let inherited = policies.iter().max_by_key(|(_, candidate_policy)| {
         (candidate_policy.target == operation.target(), candidate_policy.volume == copy.name)
     });
-    if let (Some((_, policy)), Some(requested_policy)) = (inherited_policy, &mut operation.backup) {
+    if let (Some((_, policy)), Some(requested_policy)) = (inherited, &mut operation.backup) {
         if inherit_consistency {
             requested_policy.consistency = policy.consistency;
         }
-        for (hook, inherited_policy) in
+        for (hook, inherited) in
             [(&mut requested_policy.pre_hook, &policy.pre_hook), (&mut requested_policy.post_hook, &policy.post_hook)]
         {
             if hook.is_empty() {
-                hook.clone_from(inherited_policy);
+                hook.clone_from(inherited);
             }
         }
     }
-    let service = inherited_policy
+    let service = inherited
         .map(|(service, _)| *service)
         .or(view.recorded_users(copy).first().map(|service_slot| service_slot.0));
     VolumeOperation {
@@ -260,15 +260,15 @@ pub(super) fn check_operation(view: &View, operation: &VolumeOperation) -> Resul
 pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> Result<(), Error> {
     check_no_second_writer(view, operation)?;
     for node in operation.nodes().filter(|_| stops_tasks(operation)) {
-        let using_slots = view.volume_users(&operation.volumes, node);
+        let mounting_slots = view.volume_users(&operation.volumes, node);
         let (volumes, data_leaves_node) =
             (operation.volumes.join(", "), node == operation.source && !operation.is_backup());
-        if using_slots.len() > SLOTS_MAX || operation.volumes.len() > VOLUMES_MAX {
+        if mounting_slots.len() > SLOTS_MAX || operation.volumes.len() > VOLUMES_MAX {
             return Err(Error::conflict(format!(
                 "more than {SLOTS_MAX} slots or {VOLUMES_MAX} volumes depend on {volumes} on one node"
             )));
         }
-        for (service, slot) in using_slots {
+        for (service, slot) in mounting_slots {
             let name = service.name();
             if slot == 0 && data_leaves_node && operation.kind() == VolumeOperationKind::Move {
                 return Err(Error::conflict(format!(

@@ -106,12 +106,12 @@ impl<'a> Replica<'a> {
     fn drop_foreign_volumes(&self, selection: &mut Selection) {
         let owner_node = self.copy.map_or(self.node.id.as_str(), |copy| &copy.node_id);
         let is_used = |name: &str, node: &str| !self.view.volume_users(&[name.to_owned()], node).is_empty();
-        let [at_home, at_destination] =
+        let [volumes_on_owner, volumes_on_destination] =
             [owner_node, &self.node.id].map(|node| self.view.connected_volumes(&[self.volume.to_owned()], node));
         selection.entries.retain(|entry| {
             let name = volume_of(entry);
-            let belongs_to_replica = (at_home.contains(&name) || !is_used(self.volume, owner_node))
-                && (at_destination.contains(&name) || !is_used(&name, &self.node.id));
+            let belongs_to_replica = (volumes_on_owner.contains(&name) || !is_used(self.volume, owner_node))
+                && (volumes_on_destination.contains(&name) || !is_used(&name, &self.node.id));
             if !belongs_to_replica {
                 selection.notes.push(format!(
                     "volume {name} is left out, because no task mounts it with {} on {}",
@@ -272,7 +272,7 @@ pub(crate) fn plan_restore(
     }
     check_operation(view, &operation)?;
     snapshot_selection.notes.iter().for_each(|note| operation.add_note(note));
-    let using_slots = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
+    let mounting_slots = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
     let response = StartRestoreResponse {
         id: String::new(),
         items: restored_volume_names
@@ -281,7 +281,7 @@ pub(crate) fn plan_restore(
             .map(|(name, entry)| plan_item(view, &operation, name, entry))
             .collect(),
         node: replica.node.hostname().to_owned(),
-        slots: using_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).unique().collect(),
+        slots: mounting_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).unique().collect(),
         notes: snapshot_selection.notes,
     };
     Ok((operation, response))

@@ -76,7 +76,7 @@ fn descendant(parent: BackupWriter, writer_id: String) -> BackupWriter {
 }
 
 /// The action that stores the operator's decision to resume backups; `None` if it is stored already. A later decision may replace it.
-pub(crate) fn resume_writes(view: &View, is_recovery_test: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
+pub(crate) fn resume_writes(view: &View, is_drill: bool, new_id: String) -> Result<Option<StoreAction>, Error> {
     let BackupRole {
         writer: Some(current_writer),
         original: Some(original_writer),
@@ -88,19 +88,19 @@ pub(crate) fn resume_writes(view: &View, is_recovery_test: bool, new_id: String)
             "this swarm was neither restored from a snapshot nor recovered, so its backups are not suspended",
         ));
     };
-    if !awaits_operator_decision && !is_recovered && current_writer.is_drill == is_recovery_test {
+    if !awaits_operator_decision && !is_recovered && current_writer.is_drill == is_drill {
         return Ok(None);
     }
     let mut previous_writer_ids = Vec::new();
-    if !is_recovery_test {
+    if !is_drill {
         previous_writer_ids.extend(original_writer.predecessors.iter().chain([&original_writer.id]).cloned());
         previous_writer_ids.extend((!is_recovered).then(|| current_writer.id.clone()));
         previous_writer_ids.dedup();
     }
     // A swarm recovered from one manager already received a new backup writer ID, so it keeps that ID and continues its snapshot sequences.
     // A swarm restored from a snapshot, or one used for a disaster recovery drill, gets a new ID here.
-    let writer = if is_recovered && !is_recovery_test { current_writer } else { descendant(current_writer, new_id) };
-    let writer = Some(BackupWriter { predecessors: previous_writer_ids, is_drill: is_recovery_test, ..writer });
+    let writer = if is_recovered && !is_drill { current_writer } else { descendant(current_writer, new_id) };
+    let writer = Some(BackupWriter { predecessors: previous_writer_ids, is_drill, ..writer });
     Ok(Some(view.put_record(
         ROLE_KEY,
         BackupRole { writer, original: Some(original_writer), is_undecided: false, is_recovered: false },

@@ -42,7 +42,7 @@ pub(super) fn policies_of_copy<'a>(view: &'a View, copy: &VolumeCopy) -> Vec<(&'
 /// Returns whether a volume is backed up separately from its service's other volumes. This applies if `skep.backup.exclude` lists it, if no
 /// task mounts it read-write, or if its backup policies need no consistency (as for a database dump).
 fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
-    let (using_slots, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
+    let (mounting_slots, policies) = (view.recorded_users(copy), policies_of_copy(view, copy));
     let excludes_volume = |service_slot: &ServiceSlot<'_>| {
         excluded_volumes(&service_slot.0.spec)
             .any(|excluded_source| names_copy(view, *service_slot, excluded_source, copy))
@@ -55,8 +55,8 @@ fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
             .data_mounts()
             .any(|mount| !mount.read_only && names_copy(view, *service_slot, &mount.source, copy))
     };
-    using_slots.iter().any(excludes_volume)
-        || !using_slots.iter().any(writes_volume)
+    mounting_slots.iter().any(excludes_volume)
+        || !mounting_slots.iter().any(writes_volume)
         || !policies.is_empty() && policies.iter().all(|(_, policy)| policy.consistency() == BackupConsistency::None)
 }
 
@@ -144,8 +144,8 @@ pub(super) fn source_copies<'a>(view: &'a View, operation: &VolumeOperation) -> 
 /// hold and the service replicas that use the volumes.
 pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> OperationDetails {
     let volume_copies = source_copies(view, operation);
-    let using_slots = volume_copies.iter().flat_map(|copy| view.recorded_users(copy));
-    let slots: BTreeSet<String> = using_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
+    let mounting_slots = volume_copies.iter().flat_map(|copy| view.recorded_users(copy));
+    let slots: BTreeSet<String> = mounting_slots.map(|(service, slot)| format!("{}.{slot}", service.name())).collect();
     let shares_backup_target = |policy: &BackupPolicy| {
         operation.is_recurring() && policy.target == operation.target() && Some(policy) != operation.backup.as_ref()
     };

@@ -1,4 +1,4 @@
-//! The steps that nodes execute in each phase of an operation, and how their outcome is stored. Pure.
+//! The steps that nodes execute in each phase of a volume operation, and how their outcome is stored. This module does no I/O.
 
 use itertools::Itertools;
 use prost::Message;
@@ -210,10 +210,10 @@ pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: Volum
         Action::Receive => {
             volume_step.peer_addr =
                 view.node(&operation.source).and_then(Node::data_path).unwrap_or_default().to_owned();
-            let using_slots = view.volume_users(&operation.volumes, &operation.source);
+            let mounting_slots = view.volume_users(&operation.volumes, &operation.source);
             volume_step
                 .images
-                .extend(using_slots.iter().map(|(service, _)| image_with_login(view, &service.spec.task.container)));
+                .extend(mounting_slots.iter().map(|(service, _)| image_with_login(view, &service.spec.task.container)));
         }
         Action::Verify => {
             let task = verify::build_task(view, operation, volume_step.details.get_or_insert_default())?;

@@ -89,8 +89,8 @@ pub(super) fn record_returned_copy(
 ) -> Option<Vec<StoreAction>> {
     let node = view.node(node_id).filter(|_| view.tracks_data() && view.volume_copy(name, node_id).is_none())?;
     let is_newer = |copy: &VolumeCopy| {
-        view.data_identity(copy).is_some_and(|stored_identity| {
-            stored_identity.id == probed_identity.id && stored_identity.generation > probed_identity.generation
+        view.data_identity(copy).is_some_and(|stored| {
+            stored.id == probed_identity.id && stored.generation > probed_identity.generation
         }) && view.data_problem(copy).is_none()
             && !copy.is_unconfirmed
             && view.find_rejoined_node(&copy.node_id).is_none()
@@ -105,11 +105,11 @@ pub(super) fn record_returned_copy(
         return None;
     }
     let copy = node.new_volume_copy(name);
-    let stored_identity = VolumeData {
+    let stored = VolumeData {
         identity: Some(probed_identity.clone()),
         problem: DataProblem::Outdated.into(),
         is_superseded: true,
         ..VolumeData::default()
     };
-    Some(vec![view.put_record(&copy.id, stored_identity), create(copy)])
+    Some(vec![view.put_record(&copy.id, stored), create(copy)])
 }

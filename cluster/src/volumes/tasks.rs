@@ -77,9 +77,9 @@ pub(super) fn stop_tasks(
 /// the operation's next phase.
 pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, destination: &Node) -> Vec<StoreAction> {
     let volume_names = view.connected_volumes(&operation.volumes, &operation.source);
-    let using_slots = view.volume_users(&volume_names, &operation.source);
-    let mut actions = pin_slots(using_slots.iter().map(|service_slot| (*service_slot, destination.id.as_str())));
-    for (service, slot) in using_slots.iter().filter(|(_, slot)| *slot != 0) {
+    let mounting_slots = view.volume_users(&volume_names, &operation.source);
+    let mut actions = pin_slots(mounting_slots.iter().map(|service_slot| (*service_slot, destination.id.as_str())));
+    for (service, slot) in mounting_slots.iter().filter(|(_, slot)| *slot != 0) {
         // Clear the preferred node of the replica's unassigned tasks. The write also increments each task's version, so a concurrent
         // scheduler decision to place it on the volume's old node fails to commit.
         let pending_tasks = view.unassigned_tasks().filter(|task| task.service_id == service.id && task.slot == *slot);
@@ -117,9 +117,9 @@ pub(super) enum Verdict {
 }
 
 pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Verdict {
-    let using_slots = view.volume_users(&operation.volumes, &operation.destination);
-    let (mut monitor_end_ns, mut is_starting) = (using_slots.is_empty().then_some(i64::MIN), false);
-    for (service, slot) in using_slots.into_iter().filter(|(_, slot)| *slot != 0) {
+    let mounting_slots = view.volume_users(&operation.volumes, &operation.destination);
+    let (mut monitor_end_ns, mut is_starting) = (mounting_slots.is_empty().then_some(i64::MIN), false);
+    for (service, slot) in mounting_slots.into_iter().filter(|(_, slot)| *slot != 0) {
         let tasks = view
             .tasks_of_service(&service.id)
             .filter(|task| task.slot == slot && task.desired_state < TaskState::Remove);

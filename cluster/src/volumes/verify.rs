@@ -64,14 +64,14 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
     let (view, volume) = (replica.view, replica.volume);
     let matches_service_name =
         |(service, _): &ServiceSlot<'_>| name.is_empty() || service.name() == name || service.id == name;
-    let mut using_slots =
+    let mut mounting_slots =
         replica.copy.iter().flat_map(|copy| view.recorded_users(copy)).filter(matches_service_name).collect_vec();
-    if using_slots.is_empty() {
+    if mounting_slots.is_empty() {
         let mounts_volume = |service: &&Service| {
             !service.pending_delete
                 && service.sample_task(1).volume_names(Some(replica.node)).iter().any(|it| it == volume)
         };
-        using_slots.extend(
+        mounting_slots.extend(
             view.services()
                 .values()
                 .map(AsRef::as_ref)
@@ -80,8 +80,8 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
                 .filter(matches_service_name),
         );
     }
-    using_slots.dedup_by_key(|(service, _)| service.id.clone());
-    match using_slots[..] {
+    mounting_slots.dedup_by_key(|(service, _)| service.id.clone());
+    match mounting_slots[..] {
         [user] => Ok(user),
         [] if name.is_empty() => Err(Error::bad_argument(format!(
             "no service mounts volume {volume}, so there is no image for the command: use `skep volume restore --as`"
@@ -89,7 +89,7 @@ fn choose_slot<'a>(replica: &Replica<'a>, name: &str) -> Result<ServiceSlot<'a>,
         [] => Err(Error::bad_argument(format!("no service {name} mounts volume {volume}: see `skep service ls`"))),
         _ => Err(Error::bad_argument(format!(
             "several services mount volume {volume} ({}): choose one with --service",
-            using_slots.iter().map(|(service, _)| service.name()).join(", ")
+            mounting_slots.iter().map(|(service, _)| service.name()).join(", ")
         ))),
     }
 }
@@ -152,8 +152,8 @@ pub(super) fn scheduled_details<'a>(
     let backup =
         subjects(view, verification).into_iter().filter_map(last_good_backup).max_by_key(|backup| backup.ended_ns)?;
     let saved_snapshots = &view.record::<OperationDetails>(&backup.id)?.saved;
-    let mut using_slots = source_copies(view, verification).into_iter().flat_map(|copy| view.recorded_users(copy));
-    let service_slot = using_slots.find(|(service, _)| service.name() == verification.service)?;
+    let mut mounting_slots = source_copies(view, verification).into_iter().flat_map(|copy| view.recorded_users(copy));
+    let service_slot = mounting_slots.find(|(service, _)| service.name() == verification.service)?;
     let command = VerifySettings::of(&service_slot.0.spec).command;
     (!saved_snapshots.is_empty() && !command.is_empty())
         .then(|| build_details(service_slot, &verification.source, command, saved_snapshots))
