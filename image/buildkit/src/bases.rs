@@ -49,16 +49,16 @@ pub(crate) fn parse_base_images(dockerfile: &str, arguments: &[&str]) -> BTreeSe
 
 /// Expands the variables in a word; `None` if one is undefined.
 fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option<String> {
-    let mut expanded_text = String::new();
+    let mut text = String::new();
     let mut unexpanded_text = token;
     while let Some((literal_prefix, after_dollar)) = unexpanded_text.split_once('$') {
-        expanded_text.push_str(literal_prefix);
+        text.push_str(literal_prefix);
         let (name, default_value, remainder) = match after_dollar.strip_prefix('{') {
             Some(expression) => {
                 let (expression, remainder) = expression.split_once('}')?;
                 let (name, default_value) = expression
                     .split_once(":-")
-                    .map_or((expression, None), |(name, expanded_text)| (name, Some(expanded_text)));
+                    .map_or((expression, None), |(name, text)| (name, Some(text)));
                 (name, default_value, remainder)
             }
             None => {
@@ -67,10 +67,10 @@ fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option
                 (&after_dollar[..name_end], None, &after_dollar[name_end..])
             }
         };
-        expanded_text.push_str(variables.get(name).map(String::as_str).or(default_value)?);
+        text.push_str(variables.get(name).map(String::as_str).or(default_value)?);
         unexpanded_text = remainder;
     }
-    Some(expanded_text + unexpanded_text)
+    Some(text + unexpanded_text)
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ const NON_REGULAR_MODE_BITS: u32 = 1 << 31 | 1 << 27 | 1 << 26 | 1 << 25;
 pub(crate) enum Directory {
     /// A directory on this host.
     Here(PathBuf),
-    /// In memory: file contents by name.
+    /// A directory held in memory, as file contents by name.
     Made(BTreeMap<String, Vec<u8>>),
 }
 
@@ -123,22 +123,22 @@ impl DirectoryWalker<'_> {
 
     fn visit_entry(&mut self, name: String) -> Result<()> {
         let path = self.root.join(&name);
-        let status = match fs::symlink_metadata(&path) {
-            Ok(status) => status,
+        let metadata = match fs::symlink_metadata(&path) {
+            Ok(metadata) => metadata,
             // The entry was removed since it was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(Error::file("read", &path)(error)),
         };
-        let (is_directory, is_included) = (status.is_dir(), self.filter.matches(&name));
+        let (is_directory, is_included) = (metadata.is_dir(), self.filter.matches(&name));
         if is_included {
-            for (name, status) in std::mem::take(&mut self.pending_parents) {
-                self.add_entry_stat(name, &status)?;
+            for (name, metadata) in std::mem::take(&mut self.pending_parents) {
+                self.add_entry_stat(name, &metadata)?;
             }
-            self.add_entry_stat(name.clone(), &status)?;
+            self.add_entry_stat(name.clone(), &metadata)?;
         }
         if is_directory && self.filter.may_match_below(&name) {
             if !is_included {
-                self.pending_parents.push((name.clone(), status));
+                self.pending_parents.push((name.clone(), metadata));
             }
             self.walk_directory(&name)?;
             self.pending_parents.pop_if(|(parent, _)| *parent == name);

@@ -74,7 +74,7 @@ impl BuildInputs {
         self.attributes.push((name.into(), value.into()));
     }
 
-    /// Stdin is a context archive, or a Dockerfile without a context.
+    /// Uses stdin either as a context archive or as a Dockerfile without a context, depending on its first bytes.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
         let mut leading_bytes = Vec::new();
         input.by_ref().take(HEADER_BYTES).read_to_end(&mut leading_bytes).map_err(Error::Pipe)?;

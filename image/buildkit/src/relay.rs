@@ -210,9 +210,9 @@ struct SessionProxy {
 impl SessionProxy {
     async fn serve_grpc(mut self, request: HttpRequest) -> Result<HttpResponse, Infallible> {
         match self.find_pending_export(&request) {
-            Some(image) => {
-                let image = FileSendServer::new(ExportService(image)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                image.oneshot(request).await
+            Some(export) => {
+                let export = FileSendServer::new(ExportService(export)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                export.oneshot(request).await
             }
             None => Ok(to_proxied_response(self.client.send_request(request.map(Body::new)).await)),
         }
@@ -225,9 +225,9 @@ impl SessionProxy {
             return None;
         }
         // BuildKit before 0.13 supports a single exporter and sends no exporter ID.
-        let number = request.headers().get(EXPORTER_ID_HEADER).and_then(|number| number.to_str().ok()?.parse().ok());
+        let exporter_index = request.headers().get(EXPORTER_ID_HEADER).and_then(|exporter_index| exporter_index.to_str().ok()?.parse().ok());
         let pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
-        pending_exports.get(&(self.session.clone(), number.unwrap_or_default()))?.upgrade()
+        pending_exports.get(&(self.session.clone(), exporter_index.unwrap_or_default()))?.upgrade()
     }
 }
 
