@@ -156,8 +156,8 @@ struct WireRootFileSystem {
     diff_ids: Vec<Digest>,
 }
 
-/// A set of strings as encoded in an image config: a JSON object whose keys are the members and whose values are empty, such as `{"80/tcp":
-/// {}}`.
+/// A set of strings as encoded in an image config, such as `{"80/tcp": {}}`: a JSON object whose keys are the members and whose values are
+/// empty.
 type WireSet = BTreeMap<String, serde::de::IgnoredAny>;
 
 #[derive(Default, Deserialize)]

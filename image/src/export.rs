@@ -116,9 +116,9 @@ impl ExportManifest {
 
 /// Detects a manifest's media type. If it declares none, its config's type decides; an index has no config.
 pub(crate) fn detect_manifest_media_type(manifest: &[u8], config: Option<&Descriptor>) -> String {
-    let manifest_json = serde_json::from_slice::<Value>(manifest).ok();
-    match (manifest_json.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
-        (Some(manifest_json), _) => manifest_json.to_owned(),
+    let parsed = serde_json::from_slice::<Value>(manifest).ok();
+    match (parsed.as_ref().and_then(|manifest| manifest.get("mediaType")?.as_str()), config) {
+        (Some(parsed), _) => parsed.to_owned(),
         (None, Some(config)) if config.media_type.contains("docker") => IMAGE_MANIFEST_MEDIA_TYPE.to_owned(),
         (None, Some(_)) => OCI_IMAGE_MEDIA_TYPE.to_owned(),
         (None, None) => OCI_IMAGE_INDEX_MEDIA_TYPE.to_owned(),

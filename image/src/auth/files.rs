@@ -265,7 +265,7 @@ impl AuthFile {
 }
 
 impl AuthEntry {
-    /// Docker leaves an empty entry where a helper has the credentials.
+    /// Whether the entry holds no credentials. Docker leaves such an entry when a helper stores them.
     fn is_empty(&self) -> bool {
         let fields = [&self.auth, &self.username, &self.identitytoken, &self.registrytoken];
         fields.iter().all(|field| field.as_ref().is_none_or(String::is_empty))
