@@ -450,9 +450,9 @@ impl NodeIntent {
 
     /// Returns the state to diff against, so that only new endpoints and services are validated. The previously validated state is used if
     /// it has the same networks. Otherwise the result has no endpoints or services, so all of them are validated again.
-    fn validated_baseline(&self, previously_validated: Option<&Self>) -> Self {
-        previously_validated
-            .filter(|previously_validated| previously_validated.networks == self.networks)
+    fn validated_baseline(&self, validated_intent: Option<&Self>) -> Self {
+        validated_intent
+            .filter(|validated_intent| validated_intent.networks == self.networks)
             .map_or_else(|| self.without_endpoints_and_services(), Self::clone)
     }
 
@@ -478,7 +478,7 @@ impl NodeIntent {
         self.services.get(&(network.clone(), id.clone()))
     }
 
-    /// The endpoints that may have connections and are gone in `new_intent`, or no longer take new ones.
+    /// The endpoints that may have connections and that, in `new_intent`, are gone, are unreachable or stop taking new connections.
     pub(crate) fn endpoints_that_stop_serving<'a>(
         &'a self,
         new_intent: &'a Self,

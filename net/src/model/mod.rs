@@ -61,17 +61,17 @@ impl Plan {
         self.namespaces.entry(netns.clone()).or_default()
     }
 
-    /// Copies the ruleset from `cached_state` into each observed nftables table that has the same fingerprint.
-    pub(crate) fn adopt_known_rulesets(&mut self, cached_state: &Self) {
+    /// Copies the ruleset from `known` into each observed nftables table that has the same fingerprint.
+    pub(crate) fn adopt_known_rulesets(&mut self, known: &Self) {
         for (netns, netns_state) in &mut self.namespaces {
-            let Some(cached_state) = cached_state.namespaces.get(netns) else { continue };
-            for (observed_firewall, cached_state) in [
-                (&mut netns_state.firewall, &cached_state.firewall),
-                (&mut netns_state.firewall_ipv6, &cached_state.firewall_ipv6),
-                (&mut netns_state.guard, &cached_state.guard),
+            let Some(known) = known.namespaces.get(netns) else { continue };
+            for (observed_firewall, known) in [
+                (&mut netns_state.firewall, &known.firewall),
+                (&mut netns_state.firewall_ipv6, &known.firewall_ipv6),
+                (&mut netns_state.guard, &known.guard),
             ] {
-                if observed_firewall == cached_state {
-                    observed_firewall.clone_from(cached_state);
+                if observed_firewall == known {
+                    observed_firewall.clone_from(known);
                 }
             }
         }
@@ -314,8 +314,8 @@ pub(crate) struct ReturnRoute {
 pub(crate) enum NetnsScope {
     /// The whole namespace. Anything that is not in the desired state is removed.
     Whole,
-    /// Reconcile only the network interfaces in `names` and their IP addresses. If `firewall` is true, also reconcile skep's nftables table
-    /// in the namespace.
+    /// Reconcile only the network interfaces in `names` and their IP addresses. If `firewall` is true, also reconcile skep's nftables
+    /// tables in the namespace.
     Links { names: BTreeSet<String>, firewall: bool },
     /// In a container's network namespace, reconcile only the interfaces in `names`, their default routes and skep's nftables table. IP
     /// addresses that are neither desired nor in `addresses` are left alone, because the container may have added them.

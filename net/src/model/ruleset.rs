@@ -481,8 +481,8 @@ pub(crate) fn match_address_in_subnet(address: Expression, net: IpNet) -> Rule {
 /// Matches if the MAC address loaded at register 0 is derived from an address in a subnet ([`names::mac_of`]).
 pub(crate) fn match_mac_in_subnet(mac: Expression, net: Ipv4Net) -> Rule {
     let mask = [&[0xff, 0xff][..], &net.netmask().octets()].concat();
-    let mac_prefix = names::mac_of(net.network()).0.to_vec();
-    vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value: mac_prefix }]
+    let network_mac = names::mac_of(net.network()).0.to_vec();
+    vec![mac, Expression::Mask { mask }, Expression::Compare { equal: true, value: network_mac }]
 }
 
 /// Matches if the address loaded at register 0 is the link-local address of a MAC address derived from the subnet

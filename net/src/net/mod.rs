@@ -608,7 +608,7 @@ impl Net {
         &self,
         state: &State,
         record: &SandboxRecord,
-        shared_firewall_rules: &SharedRules,
+        shared: &SharedRules,
         linux: &mut Linux,
     ) -> Result<()> {
         if state.alone {
@@ -617,7 +617,7 @@ impl Net {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
         let mut observed_state =
-            self.observe_with_shared_rules(state, shared_firewall_rules, &mut desired_plan, scope, linux)?;
+            self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
         desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
@@ -631,8 +631,8 @@ impl Net {
             ops.extend(addresses.into_iter().map(remove_address_op));
             // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
             // end.
-            let shared_firewall_rules = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
-            ops.extend(shared_firewall_rules.map(|(link, _)| Op::RaiseLink {
+            let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
+            ops.extend(shared.map(|(link, _)| Op::RaiseLink {
                 netns: sandbox_netns.clone(),
                 link,
                 up: false,
@@ -645,7 +645,7 @@ impl Net {
         apply::execute_best_effort(linux, &ops)?;
         // A killed connect can leave a namespace file without a namespace.
         netns::remove(&record.sandbox.namespace)?;
-        if matches!(shared_firewall_rules, SharedRules::Known(_)) {
+        if matches!(shared, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
             self.save_fingerprint(state, linux);
             if is_host_firewall_missing(&observed_state) {

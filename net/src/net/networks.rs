@@ -115,11 +115,11 @@ fn require_network_unused(state: &State, network: &NetworkDefinition) -> Result<
     let records = state.sandbox_records();
     let connected_records =
         records.filter(|record| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network.id));
-    let mut container_names: Vec<&str> = connected_records.map(|record| record.intent.name.as_str()).collect();
-    if container_names.is_empty() {
-        container_names.push(names::INGRESS_SANDBOX);
+    let mut sandbox_names: Vec<&str> = connected_records.map(|record| record.intent.name.as_str()).collect();
+    if sandbox_names.is_empty() {
+        sandbox_names.push(names::INGRESS_SANDBOX);
     }
-    Err(Error::NetworkInUse { name: network.name.clone(), users: container_names.join(", ") })
+    Err(Error::NetworkInUse { name: network.name.clone(), users: sandbox_names.join(", ") })
 }
 
 /// The host link to remove with a network that has left the state: its bridge, or a VLAN link that no other network

@@ -208,24 +208,24 @@ pub(super) fn flush_conntrack_after_network_change(
         |old: &Endpoint| record.sandbox.endpoints.iter().any(|endpoint| endpoint.addresses().eq(old.addresses()));
     let ipv4 = ports::published_ipv4_address(&previous_record.sandbox).map(IpAddr::from);
     let ipv6 = ports::published_ipv6_address(&previous_record.sandbox.endpoints).map(IpAddr::from);
-    let mut removed_endpoints = previous_record
+    let mut detached_addresses = previous_record
         .sandbox
         .endpoints
         .iter()
         .filter(|endpoint| !is_still_attached(endpoint))
         .flat_map(|endpoint| endpoint.addresses());
-    if removed_endpoints.any(|address| [ipv4, ipv6].contains(&Some(address))) {
+    if detached_addresses.any(|address| [ipv4, ipv6].contains(&Some(address))) {
         return flush_container_conntrack(previous_record, linux);
     }
     let current_addresses = [
         ports::published_ipv4_address(&record.sandbox).map(IpAddr::from),
         ports::published_ipv6_address(&record.sandbox.endpoints).map(IpAddr::from),
     ];
-    let released_addresses: Vec<IpAddr> =
+    let former_dnat_targets: Vec<IpAddr> =
         [ipv4, ipv6].into_iter().filter(|old| !current_addresses.contains(old)).flatten().collect();
-    if !released_addresses.is_empty() && !udp_host_ports([previous_record]).is_empty() {
+    if !former_dnat_targets.is_empty() && !udp_host_ports([previous_record]).is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
-            connection.is_udp() && connection.is_dnat() && released_addresses.contains(&connection.reply_source)
+            connection.is_udp() && connection.is_dnat() && former_dnat_targets.contains(&connection.reply_source)
         });
     }
 }

@@ -51,15 +51,15 @@ pub(crate) fn first_batch(desired_intent: &NodeIntent, applied_intent: Option<&N
         return None;
     }
     let is_deferred = |network: &NetworkId, service: Option<&ServiceId>| deferred_items.contains(&(network, service));
-    let mut partial_desired_state = desired_intent.clone();
-    partial_desired_state.networks.retain(|network| !is_deferred(&network.id, None));
-    partial_desired_state.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
-    partial_desired_state.endpoints.retain(|endpoint| {
+    let mut batch_intent = desired_intent.clone();
+    batch_intent.networks.retain(|network| !is_deferred(&network.id, None));
+    batch_intent.services.retain(|service| !is_deferred(&service.network, Some(&service.id)));
+    batch_intent.endpoints.retain(|endpoint| {
         let (network, service) = (&endpoint.network, endpoint.service.as_ref());
         applied_intent.endpoint(network, endpoint.address).is_some()
             || !is_deferred(network, None) && !is_deferred(network, service)
     });
-    Some(partial_desired_state)
+    Some(batch_intent)
 }
 
 #[cfg(test)]

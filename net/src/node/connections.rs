@@ -77,8 +77,8 @@ impl StaleConnections {
     /// can run in the background, because stopping a task does not depend on it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let removed_backends = self.lost.as_mut().map(|lost_backends| {
-            lost_backends.extract_if(.., |lost_backends| !is_endpoint_reachable(intent, lost_backends)).collect()
+        let removed_backends = self.lost.as_mut().map(|lost| {
+            lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect()
         });
         let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
             (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
@@ -150,7 +150,7 @@ struct FlushState {
 }
 
 impl ConntrackFlusher {
-    /// Deletes stale entries. Those that a caller depends on are gone when this returns; the rest go in the background.
+    /// Deletes stale conntrack entries. Those that a caller depends on are gone when this returns; the rest are deleted in the background.
     pub(super) fn flush(&self, mut stale_connections: StaleConnections, paths: &NetPaths, linux: &mut Linux) {
         let background_flush = stale_connections.take_background_work();
         stale_connections.flush(linux);
@@ -244,11 +244,11 @@ fn may_have_stale_connections(intent: &NodeIntent, network: &OverlayIntent, lost
 fn flush_local_udp_flows(
     state: &State,
     node: &NodeRecord,
-    published_ports: &[u16],
+    udp_ports: &[u16],
     drain_pass: &DrainPass,
     linux: &mut Linux,
 ) {
-    let Some(ingress_network) = node.ingress_network().filter(|_| !published_ports.is_empty()) else { return };
+    let Some(ingress_network) = node.ingress_network().filter(|_| !udp_ports.is_empty()) else { return };
     let is_inactive_backend =
         |endpoint: &Endpoint| endpoint.network == ingress_network.id && !node.is_endpoint_serving(endpoint);
     let sandboxes = state.sandbox_records().map(|record| &record.sandbox);
@@ -261,7 +261,7 @@ fn flush_local_udp_flows(
     if !dnat_targets.is_empty() {
         linux.flush_conntrack(&NetnsId::Host, |connection| {
             connection.is_dnat()
-                && published_ports.contains(&connection.destination_port)
+                && udp_ports.contains(&connection.destination_port)
                 && dnat_targets.contains(&connection.reply_source)
                 && drain_pass.should_move_connection(connection)
         });
@@ -273,29 +273,29 @@ fn flush_local_udp_flows(
 fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
-    lost_backends: Option<&[OverlayEndpoint]>,
+    lost: Option<&[OverlayEndpoint]>,
     changed_namespaces: &BTreeSet<NetnsId>,
     drain_pass: &DrainPass,
 ) {
-    if lost_backends.is_some_and(<[_]>::is_empty) {
+    if lost.is_some_and(<[_]>::is_empty) {
         return;
     }
     let has_changed_balancer = |network: &&OverlayIntent| {
         network.lb_address.is_some() && changed_namespaces.contains(&plan::balancer_namespace(network))
     };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
-        let addresses_on_network = |lost_backends: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            lost_backends
+        let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+            lost
                 .iter()
-                .filter(|lost_backends| may_have_stale_connections(&node.intent, network, lost_backends))
-                .map(|lost_backends| lost_backends.address)
+                .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
+                .map(|lost| lost.address)
                 .collect()
         };
-        let lost_backends = lost_backends.map(addresses_on_network);
-        let source_filter = match &lost_backends {
-            Some(lost_backends) if lost_backends.is_empty() => continue,
-            Some(lost_backends) if lost_backends.len() == 1 && network.ipv6_subnet.is_none() => {
-                lost_backends.first().copied()
+        let lost = lost.map(addresses_on_network);
+        let source_filter = match &lost {
+            Some(lost) if lost.is_empty() => continue,
+            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => {
+                lost.first().copied()
             }
             _ => None,
         };
@@ -308,7 +308,7 @@ fn flush_lost_backend_connections(
             let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
             connection.is_dnat()
                 && network.subnet_containing(backend).is_some()
-                && lost_backends.as_ref().is_none_or(|lost_backends| lost_backends.contains(&backend))
+                && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
                 && is_serving(backend)
                     .is_none_or(|is_serving| !is_serving && drain_pass.should_move_connection(connection))
         });

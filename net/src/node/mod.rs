@@ -417,43 +417,43 @@ impl Net {
     }
 
     /// Applies the difference between the desired network state and the cached kernel state. An error means that the cache does not match
-    /// the kernel. Failures in network namespaces that were just read are added to the report instead, because a full scan would hit them
-    /// again.
+    /// the kernel. Failures in network namespaces that had already failed, and were therefore read from the kernel, are added to the report
+    /// instead, because a full scan would hit them again.
     fn apply_plan_diff(&self, applied_state: &mut AppliedNodeState, pass: &mut ReconcilePass) -> Result<KernelCache> {
         let ReconcilePass { state, record, linux: kernel_handle, report, stale: stale_connections } = pass;
-        let KernelCache { plan, unsettled: failed_namespaces, .. } = std::mem::take(&mut applied_state.cache);
+        let KernelCache { plan, unsettled: previously_failed, .. } = std::mem::take(&mut applied_state.cache);
         let plan =
             plan.map_or_else(|| self.desired_plan(&applied_state.state, kernel_handle).map(|(plan, _)| plan), Ok)?;
-        let lost_backends = applied_state
+        let lost = applied_state
             .record
             .intent
             .endpoints_that_stop_serving(&record.intent)
-            .filter(|lost_backends| lost_backends.service.is_some());
-        let balancers_losing_backends: BTreeSet<NetnsId> = lost_backends
-            .filter_map(|lost_backends| record.overlay_network(&lost_backends.network))
+            .filter(|lost| lost.service.is_some());
+        let balancers_losing_backends: BTreeSet<NetnsId> = lost
+            .filter_map(|lost| record.overlay_network(&lost.network))
             .map(plan::balancer_namespace)
             .collect();
-        let has_failed = |(netns, _): &(NetnsId, NetnsState)| failed_namespaces.contains(netns);
+        let has_failed = |(netns, _): &(NetnsId, NetnsState)| previously_failed.contains(netns);
         let (retry_namespaces, cached_state): (BTreeMap<_, _>, BTreeMap<_, _>) =
             plan.namespaces.into_iter().partition(has_failed);
         let cached_state = Plan { namespaces: cached_state };
         let (desired_plan, mut scope) = self.desired_plan(state, kernel_handle)?;
         scope.retain(|netns, _| {
-            failed_namespaces.contains(netns)
+            previously_failed.contains(netns)
                 || cached_state.namespaces.get(netns) != desired_plan.namespaces.get(netns)
         });
         let is_netns_in_scope = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
-        let (touched_state, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (changed_plan, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
             desired_plan.namespaces.into_iter().partition(is_netns_in_scope);
-        let touched_state = Plan { namespaces: touched_state };
-        let mut observed_state = observe::observe_kernel_state(kernel_handle, &scope, &touched_state, cached_state)?;
+        let changed_plan = Plan { namespaces: changed_plan };
+        let mut observed_state = observe::observe_kernel_state(kernel_handle, &scope, &changed_plan, cached_state)?;
         observed_state
             .namespaces
             .iter_mut()
             .for_each(|(netns, netns_state)| observe::keep_known_veth_peers(retry_namespaces.get(netns), netns_state));
-        preserve_container_routes(&mut observed_state, &touched_state);
-        let ops = diff::diff(&observed_state, &touched_state);
-        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &touched_state);
+        preserve_container_routes(&mut observed_state, &changed_plan);
+        let ops = diff::diff(&observed_state, &changed_plan);
+        let domains = FailureDomains::new(state.node.as_ref().map(|node| &node.intent), &changed_plan);
         let mut failed_domains =
             apply::execute_by_failure_domain(kernel_handle, &ops, |op| domains.failure_domain_of_op(op));
         // Flush stale conntrack entries in each load balancer that loses a backend, even if its rules are unchanged, because removing a
@@ -462,14 +462,14 @@ impl Net {
         let needs_flush = |netns: &NetnsId| {
             balancers_losing_backends.contains(netns)
                 || ops_change_packet_rules(&ops, netns)
-                    && (*netns == NetnsId::Host || failed_namespaces.contains(netns))
+                    && (*netns == NetnsId::Host || previously_failed.contains(netns))
         };
         let mut misrouted_netns = udp_conntrack::misrouted_namespaces(&applied_state.record.intent, &record.intent);
-        misrouted_netns.extend(failed_namespaces.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
+        misrouted_netns.extend(previously_failed.iter().filter(|netns| ops_change_packet_rules(&ops, netns)).cloned());
         *stale_connections = Some(StaleConnections::new(state, None, needs_flush).with_udp_flows(misrouted_netns));
         let failing_namespaces: Vec<BTreeSet<NetnsId>> =
             failed_domains.keys().map(|domain| domains.namespaces_in_domain(domain, &ops)).collect();
-        if failing_namespaces.iter().any(|namespaces| namespaces.is_disjoint(&failed_namespaces))
+        if failing_namespaces.iter().any(|namespaces| namespaces.is_disjoint(&previously_failed))
             && let Some((_, error)) = failed_domains.pop_first()
         {
             return Err(error);
@@ -479,7 +479,7 @@ impl Net {
         if scope.contains_key(&NetnsId::Host) {
             self.allow_bridge_forwarding(state, kernel_handle);
         }
-        namespaces.extend(touched_state.namespaces);
+        namespaces.extend(changed_plan.namespaces);
         Ok(KernelCache::new(Plan { namespaces }, failing_namespaces.into_iter().flatten().collect()))
     }
 
@@ -503,8 +503,8 @@ impl Net {
         }
     }
 
-    /// Publishes the status of the swarm's networks to other processes, by id: why one could not be created, or `None`
-    /// if it can be joined.
+    /// Publishes the status of the swarm's networks to other processes, by network ID: why the network could not be created, or `None` if
+    /// it can be joined.
     pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {
         let path = self.paths.network_outcomes_file();
         // Delete the network status file if there is nothing to report or it cannot be written. Other processes would otherwise act on an
@@ -667,8 +667,8 @@ fn without_unsupported_encryption(
     (Some(desired.without_orphaned_members(None)), failures)
 }
 
-/// A container may have rerouted its traffic, through a VPN for example: its default route is restored only if the link
-/// is recreated.
+/// Keeps a container's routes from being restored unless one of their links is missing or down. The container may have rerouted its
+/// traffic, for example through a VPN.
 fn preserve_container_routes(observed_state: &mut Plan, desired_plan: &Plan) {
     for (netns, planned_netns) in &desired_plan.namespaces {
         let Some(netns_state) = observed_state.namespaces.get_mut(netns).filter(|_| is_container_namespace(netns))

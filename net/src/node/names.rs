@@ -35,15 +35,15 @@ impl OverlayDnsFiles {
             for network in &node.intent.networks {
                 let are_members_unchanged =
                     old_index.as_ref().is_some_and(|old_index| new_index.has_same_members(old_index, &network.id));
-                let written_file = match previous_files.remove(&network.id).filter(|_| are_members_unchanged) {
-                    Some(written_file) => written_file,
+                let records_and_writer = match previous_files.remove(&network.id).filter(|_| are_members_unchanged) {
+                    Some(records_and_writer) => records_and_writer,
                     None => {
                         let dns_entries = overlay_records(state, &new_index, network);
                         let file = DeltaWriter::write_full_file(&paths.dns_records(&network.id), &dns_entries)?;
                         (dns_entries, file)
                     }
                 };
-                self.0.insert(network.id.clone(), written_file);
+                self.0.insert(network.id.clone(), records_and_writer);
             }
         }
         let known_networks: BTreeSet<&str> =

@@ -107,8 +107,7 @@ impl PartialPlan {
         lost_endpoints.filter(|endpoint| endpoint.service.is_some()).cloned().collect()
     }
 
-    /// Whether one of these services publishes a UDP port on the mesh. Only those flows are pinned by the host's
-    /// conntrack.
+    /// Whether one of the affected services publishes a UDP port on the mesh. Only such flows are pinned by the host's conntrack.
     pub(super) fn publishes_udp_port(&self) -> bool {
         self.after.node.iter().any(|node| !node.intent.services.published_ports(PortProtocol::Udp).is_empty())
     }

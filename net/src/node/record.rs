@@ -76,10 +76,10 @@ impl Net {
         let (mut underlay_mtu, is_local) = underlay_link_mtu(linux, intent.data_path_address)?;
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
         // Do not recreate every tunnel when the address disappears briefly, for example during a lease renewal.
-        if let Some(last_node_record) = previous_record
-            .filter(|last_node_record| !is_local && last_node_record.tunnel_address == intent.data_path_address)
+        if let Some(previous) = previous_record
+            .filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
         {
-            (tunnel_address, underlay_mtu) = (last_node_record.tunnel_address, last_node_record.underlay_mtu);
+            (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
         }
         // If there is no route at the moment, keep the previous IPsec source address.
         let ipsec_source = || find_ipsec_source_address(&intent).or_else(|| previous_record?.inner_address);

@@ -19,8 +19,8 @@ use crate::state::{NodeRecord, SandboxRecord, State};
 
 #[derive(Serialize, Deserialize)]
 struct NodeSummary {
-    /// Identifies the versions of the `NodeRecord` file and its delta file from which this summary was built. The summary is stale if
-    /// either file has changed.
+    /// The versions of the `NodeRecord` file and its delta file from which this summary was built. The summary is stale if either file has
+    /// changed.
     of: [Option<FileStamp>; 2],
     frame: Arc<NodeRecord>,
     /// The ingress network IP addresses of the local containers to which the routing mesh currently sends no traffic.

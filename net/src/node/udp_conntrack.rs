@@ -44,13 +44,13 @@ pub(super) fn misrouted_namespaces(old_intent: &NodeIntent, new_intent: &NodeInt
     for service in old_intent.services.iter().chain(new_intent.services.iter()) {
         let Some(network) = new_intent.networks.iter().find(|network| network.id == service.network) else { continue };
         let (old_ports, new_ports) = (udp_ports_of(old_intent, service), udp_ports_of(new_intent, service));
-        let takes_any = !network.ingress || !new_ports.is_empty();
+        let may_receive_udp = !network.ingress || !new_ports.is_empty();
         let has_vip_changed = new_intent
             .service(&service.network, &service.id)
             .is_some_and(|updated_service| updated_service.vip != service.vip);
         if old_ports != new_ports
             || has_vip_changed
-            || takes_any && has_serving_task(new_intent, service) && !has_serving_task(old_intent, service)
+            || may_receive_udp && has_serving_task(new_intent, service) && !has_serving_task(old_intent, service)
         {
             namespaces.insert(plan::balancer_namespace(network));
         }

@@ -234,12 +234,12 @@ fn overlay_antispoof_table(state: &State, network: &OverlayIntent) -> Firewall {
                 .collect(),
         }
     });
-    let has_port = network.lb_address.is_some() && !network.ingress;
-    let balancer_port = has_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
-    let to_others = vec![E::Verdict(Verdict::Goto(UNMATCHED_SOURCES_CHAIN.to_owned()))];
+    let has_balancer_port = network.lb_address.is_some() && !network.ingress;
+    let balancer_port = has_balancer_port.then(|| names::outer_veth_name("balancer", network.id.as_str()));
+    let goto_unmatched_chain = vec![E::Verdict(Verdict::Goto(UNMATCHED_SOURCES_CHAIN.to_owned()))];
     let mut chains = vec![
         Chain::regular_chain(UNMATCHED_SOURCES_CHAIN.to_owned(), spoof_rules),
-        antispoof_chain(balancer_port, None, &to_others),
+        antispoof_chain(balancer_port, None, &goto_unmatched_chain),
     ];
     chains.extend(network.encrypted.then(ipsec_mark_chain));
     Firewall::new(Ruleset {

@@ -195,7 +195,7 @@ fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
     }
 }
 
-/// DNAT rules from published ports to containers. Ports bound to one address come first; the others skip packets that
+/// DNAT rules from published ports to containers. Ports bound to one address come first; the rules for the other ports skip packets that
 /// match `exempt_match`.
 ///
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is

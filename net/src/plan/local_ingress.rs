@@ -64,12 +64,12 @@ pub(super) fn tasks_served_by_host(
     endpoint_index: &EndpointIndex<'_>,
     family: Family,
 ) -> BTreeSet<Ipv4Addr> {
-    let local_service = services_with_local_tasks(state, endpoint_index, family).into_iter();
+    let local = services_with_local_tasks(state, endpoint_index, family).into_iter();
     // If a service has no tasks on other nodes, leave its local tasks in the load balancer. The load balancer then only receives
     // connections that the host sent to it before the last rule change, and those still need a backend.
-    local_service
-        .filter(|local_service| local_service.remote_tasks > 0)
-        .flat_map(|local_service| local_service.tasks.into_keys())
+    local
+        .filter(|local| local.remote_tasks > 0)
+        .flat_map(|local| local.tasks.into_keys())
         .collect()
 }
 
@@ -78,8 +78,8 @@ pub(super) fn tasks_served_by_host(
 fn can_bypass_balancer(service: &ServiceIntent, family: Family) -> bool {
     let is_wildcard = |address: IpAddr| address.is_unspecified() && Family::from_address(address) == family;
     let is_bypassable_port = |port: &PublishedPort| port.host_ip.is_none_or(is_wildcard) && !port.masquerade;
-    let goes_round = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
-    goes_round && !service.ports.is_empty() && service.ports.iter().all(is_bypassable_port)
+    let is_plain_round_robin = service.balance == Balance::RoundRobin && service.idle_seconds.is_none();
+    is_plain_round_robin && !service.ports.is_empty() && service.ports.iter().all(is_bypassable_port)
 }
 
 fn collect_local_service_tasks<'a>(
@@ -139,7 +139,7 @@ fn task_overlay_subnets(local_service: &LocalService<'_>, family: Family) -> BTr
 /// The host's DNAT chains for these services' ports, and the maps that select a chain and a target; `mesh_address` is the balancer. Ports
 /// in `container_ports` are skipped.
 pub(super) fn build_local_dnat_chains(
-    local_services: &[LocalService<'_>],
+    local: &[LocalService<'_>],
     family: Family,
     mesh_address: IpAddr,
     container_ports: &Map,
@@ -148,17 +148,17 @@ pub(super) fn build_local_dnat_chains(
     let (mut maps, mut chains) =
         (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
     let used_keys: BTreeSet<&Vec<u8>> = container_ports.elements.iter().map(|(key, _)| key).collect();
-    for (local_services, port) in local_services
+    for (local, port) in local
         .iter()
-        .flat_map(|local_services| local_services.service.ports.iter().map(move |port| (local_services, port)))
+        .flat_map(|local| local.service.ports.iter().map(move |port| (local, port)))
     {
         let key = ruleset::port_key(port.protocol, port.published);
         if used_keys.contains(&key) {
             continue;
         }
         let name = format!("{}-{}", port.protocol, port.published);
-        let task_targets = local_services.tasks.values().filter_map(|record| dnat_target(record, port, family));
-        let balancer_targets = std::iter::repeat_n((mesh_address, port.published), local_services.remote_tasks);
+        let task_targets = local.tasks.values().filter_map(|record| dnat_target(record, port, family));
+        let balancer_targets = std::iter::repeat_n((mesh_address, port.published), local.remote_tasks);
         let mut target_map = Map::new(format!("__{name}"), &[Key::Number], map_value_type);
         for (number, (address, port)) in (0_u32..).zip(task_targets.chain(balancer_targets)) {
             target_map.elements.push((number.to_ne_bytes().to_vec(), ruleset::address_and_port(address, port)));
@@ -174,7 +174,7 @@ pub(super) fn build_local_dnat_chains(
         };
         chains.push(Chain::regular_chain(
             name,
-            task_overlay_subnets(local_services, family).into_iter().map(via_mesh).chain([choose_backend]).collect(),
+            task_overlay_subnets(local, family).into_iter().map(via_mesh).chain([choose_backend]).collect(),
         ));
     }
     (maps, chains)

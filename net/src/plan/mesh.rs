@@ -48,12 +48,12 @@ pub(super) fn ingress_endpoint<'a>(state: &State, record: &'a SandboxRecord) -> 
 /// Plans a return route through every node's load balancer, and the sysctls that make replies use them.
 pub(super) fn plan_return_routes(state: &State, record: &SandboxRecord, netns_state: &mut NetnsState) {
     let (Some(endpoint), Some(node)) = (ingress_endpoint(state, record), &state.node) else { return };
-    let ingress_subnet = node
+    let ipv6_subnet = node
         .ingress_network()
         .and_then(|ingress| state.usable_ipv6_subnet(ingress))
         .filter(|_| endpoint.ipv6.is_some());
     let ipv6_entry =
-        |entry: &Ipv4Addr| ingress_subnet.map(|ingress_subnet| IpAddr::from(ipv6::embed_ipv4(ingress_subnet, *entry)));
+        |entry: &Ipv4Addr| ipv6_subnet.map(|ipv6_subnet| IpAddr::from(ipv6::embed_ipv4(ipv6_subnet, *entry)));
     let entries = node.mesh_entries.iter().flat_map(|entry| std::iter::once((*entry).into()).chain(ipv6_entry(entry)));
     netns_state.return_routes = entries.map(|entry| ReturnRoute { link: endpoint.interface.clone(), entry }).collect();
     netns_state.sysctls.extend(MESH_SYSCTLS.map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -111,7 +111,7 @@ pub(super) fn add_task_ingress_rules(
             port_match,
         ])
     };
-    // DNAT UDP packets from clients that a load balancer has masqueraded to the task's address on the ingress network. Routing selects that
+    // For clients that a load balancer has masqueraded, DNAT UDP packets to the task's address on the ingress network. Routing selects that
     // address as the source of the task's replies to them.
     let masqueraded_rules = udp_ports().map(|port| {
         concat_rule([
@@ -144,9 +144,9 @@ pub(super) fn add_task_ingress_rules(
             accepted_matches.into_iter().map(|rule_match| concat_rule([rule_match, ruleset::accept_packet()]));
         accepted_matches.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
     };
-    let let_in = [ruleset::match_incoming_link(&attached_endpoint.interface, false), ruleset::is_dnat()];
-    let let_in = accept_only(let_in.into_iter().chain(untranslated_rules).collect());
-    let let_out = accept_only(vec![
+    let input_rules = [ruleset::match_incoming_link(&attached_endpoint.interface, false), ruleset::is_dnat()];
+    let input_rules = accept_only(input_rules.into_iter().chain(untranslated_rules).collect());
+    let output_rules = accept_only(vec![
         ruleset::match_outgoing_link(&attached_endpoint.interface, false),
         ruleset::match_established(),
     ]);
@@ -160,9 +160,9 @@ pub(super) fn add_task_ingress_rules(
         Chain::base_chain("mesh-zone", "filter", Hook::Prerouting, -300, vec![zone_rule]),
         Chain::base_chain("mesh-mark", "filter", Hook::Prerouting, -150, vec![mark_rule]),
         Chain::base_chain("mesh", "nat", Hook::Prerouting, -100, redirects),
-        Chain::base_chain("mesh-in", "filter", Hook::Input, 0, let_in),
+        Chain::base_chain("mesh-in", "filter", Hook::Input, 0, input_rules),
         Chain::base_chain("mesh-through", "filter", Hook::Forward, 0, drop_forwarded),
         Chain::base_chain("mesh-back", "route", Hook::Output, -150, restore_mark_rule),
-        Chain::base_chain("mesh-out", "filter", Hook::Output, 0, let_out),
+        Chain::base_chain("mesh-out", "filter", Hook::Output, 0, output_rules),
     ]);
 }

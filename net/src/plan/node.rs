@@ -106,15 +106,15 @@ fn plan_overlay(
     // The source MAC address tells a mesh task through which balancer a client came in.
     let bridge_address = network.lb_address.filter(|_| network.ingress).unwrap_or(network.gateway);
     let bridge_link = Link { mac: Some(names::mac_of(bridge_address)), mtu: Some(mtu), ..Link::new(LinkKind::Bridge) };
-    let vxlan_link = LinkKind::Vxlan {
+    let vxlan = LinkKind::Vxlan {
         vni: network.vni,
         port: node.intent.data_path_port,
         local: node.tunnel_address,
         encrypted: network.encrypted,
     };
-    let vxlan_link = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(vxlan_link) };
+    let vxlan = Link { mtu: Some(mtu), master: Some(names::OVERLAY_BRIDGE.to_owned()), ..Link::new(vxlan) };
     netns_state.links.insert(names::OVERLAY_BRIDGE.to_owned(), bridge_link);
-    netns_state.links.insert(names::OVERLAY_VXLAN.to_owned(), vxlan_link);
+    netns_state.links.insert(names::OVERLAY_VXLAN.to_owned(), vxlan);
     let gateways = Ipv4Net::new(bridge_address, network.subnet.prefix_len())
         .into_iter()
         .chain(network.more_subnets.iter().copied());
@@ -278,7 +278,7 @@ fn balancer_config(
     network: &OverlayIntent,
     family: Family,
 ) -> BalancerConfig {
-    let left_to_host = if network.ingress {
+    let host_served_tasks = if network.ingress {
         local_ingress::tasks_served_by_host(state, endpoint_index, family)
     } else {
         BTreeSet::new()
@@ -304,7 +304,7 @@ fn balancer_config(
                 .map(|port| (port.protocol, port.published))
                 .collect(),
             backends: tasks
-                .map(|task| (task.address, u32::from(task.serving && !left_to_host.contains(&task.address))))
+                .map(|task| (task.address, u32::from(task.serving && !host_served_tasks.contains(&task.address))))
                 .collect(),
         });
     }

@@ -177,13 +177,13 @@ fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
         sandbox.validate().unwrap();
         let previous_record =
             previous_state.and_then(|network_state| network_state.sandboxes.get(&sandbox.id)).map(AsRef::as_ref);
-        let resolved_record =
+        let resolved_sandbox =
             resolve::resolve_sandbox(&network_state, &NetPaths::new("/nowhere", "/nowhere"), &sandbox, previous_record)
                 .unwrap();
         let record = SandboxRecord {
             version: state::VERSION,
             intent: sandbox,
-            sandbox: Arc::new(resolved_record),
+            sandbox: Arc::new(resolved_sandbox),
             closed: false,
             alone: false,
             first: true,

@@ -120,7 +120,7 @@ fn published_port_families(endpoints: &[Endpoint]) -> Vec<Family> {
 }
 
 /// Returns 0.0.0.0 as the host address for published ports if the container has a default route for IPv4 but not for IPv6. This avoids IPv6
-/// DNAT rules, whose traffic an internal network would drop. IPv6 clients are served by the userland proxy instead ([`crate::Doors`]).
+/// DNAT rules, whose traffic an internal network would drop. IPv6 clients are served by the userland proxy instead (see `Ipv6Listeners`).
 fn host_binding_if_ipv4_only(endpoints: &[Endpoint]) -> Option<IpAddr> {
     let over_ipv4 = endpoints.iter().any(|endpoint| endpoint.is_bridged() && endpoint.default_route);
     let over_ipv6 =

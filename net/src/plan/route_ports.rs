@@ -66,8 +66,8 @@ impl Sandbox {
                 .iter()
                 .filter(|endpoint| endpoint.network != ingress_endpoint.network && endpoint.ipv4().is_some())
         };
-        let user_network = other_endpoints().find(|endpoint| endpoint.network_name != names::GATEWAY_BRIDGE);
-        user_network
+        let user_network_endpoint = other_endpoints().find(|endpoint| endpoint.network_name != names::GATEWAY_BRIDGE);
+        user_network_endpoint
             .or_else(|| other_endpoints().find(|endpoint| endpoint.default_route))
             .unwrap_or(ingress_endpoint)
             .address

@@ -56,12 +56,12 @@ pub(super) fn add_vxlan_filter(node: &NodeRecord, ruleset: &mut Ruleset) {
         ruleset.maps.push(build_set(OVERLAYS, Key::Number, vni_elements.collect()));
         let match_local_vni =
             || concat_rule([match_vxlan(), vec![ruleset::load_vni(), E::InSet { set: OVERLAYS.to_owned() }]]);
-        let from_others = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        let from_unknown_address = vec![ruleset::load_source(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         // Also drop VXLAN packets sent to an address of this host that is not a known node address. Other nodes only stop their containers
         // from sending VXLAN packets to known node addresses.
-        let to_others = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
+        let to_unknown_address = vec![ruleset::load_destination(Family::Ipv4), E::NotInSet { set: NODES.to_owned() }];
         rules
-            .extend([from_others, to_others].map(|unknown_peer_match| {
+            .extend([from_unknown_address, to_unknown_address].map(|unknown_peer_match| {
                 concat_rule([match_local_vni(), unknown_peer_match, ruleset::drop_packet()])
             }));
     }

@@ -1,8 +1,8 @@
 //! IPv6 listeners for the published ports of an IPv4-only container. NAT cannot translate between the families, so a
 //! userland proxy forwards these clients.
 //!
-//! The container's shim holds the IPv6 listening sockets, and starts the userland proxy ([`crate::lead_to_ports`]) only when the first
-//! client connects. The sockets also serve `::1` on hosts where `br_netfilter` prevents DNAT from that address to a container.
+//! The container's shim holds the IPv6 listening sockets, and starts the userland proxy (`run_userland_proxy`) only when the first client
+//! connects. The sockets also serve `::1` on hosts where `br_netfilter` prevents DNAT from that address to a container.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -76,11 +76,11 @@ impl HeldPorts {
     }
 }
 
-/// Binds a socket without listening; `None` where no program could listen. `past_connections` allows binding despite
-/// connections in TIME_WAIT (`SO_REUSEADDR`, socket(7)).
+/// Binds a socket without listening; `None` where no program could listen. `reuse_address` allows binding despite connections in
+/// `TIME_WAIT` (`SO_REUSEADDR`, socket(7)).
 pub(crate) fn bind_host_port(
     (address, port, protocol): HostPort,
-    past_connections: bool,
+    reuse_address: bool,
 ) -> io::Result<Option<Socket>> {
     let socket_type = match protocol {
         PortProtocol::Tcp => Type::STREAM,
@@ -92,7 +92,7 @@ pub(crate) fn bind_host_port(
     };
     let address = SocketAddr::new(address, port);
     let socket = Socket::new(Domain::for_address(address), socket_type, Some(i32::from(protocol.number()).into()))?;
-    socket.set_reuse_address(past_connections)?;
+    socket.set_reuse_address(reuse_address)?;
     if address.is_ipv6() {
         // Otherwise `::` would bind the IPv4 addresses too.
         socket.set_only_v6(true)?;

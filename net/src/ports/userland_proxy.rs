@@ -1,6 +1,6 @@
 //! Userland proxy ([`run_userland_proxy`]) for published ports that DNAT rules cannot forward to the container.
 //!
-//! When skep runs as root, this proxy is needed only for IPv6 clients of an IPv4-only container ([`crate::Doors`]). Rootless skep cannot
+//! When skep runs as root, this proxy is needed only for IPv6 clients of an IPv4-only container (see `Ipv6Listeners`). Rootless skep cannot
 //! add DNAT rules on the host, so one proxy process per container listens on the host and connects to the container from the rootless
 //! network namespace. To the container, all proxied clients appear to come from its network's gateway address.
 
@@ -126,8 +126,8 @@ impl PortListener {
     }
 }
 
-fn published_ports(network_manager: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
-    Ok(network_manager.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
+fn published_ports(net: &Net, id: &SandboxId) -> Result<Vec<BoundPort>> {
+    Ok(net.sandbox(id)?.ok_or_else(|| Error::SandboxNotFound { id: id.to_string() })?.ports)
 }
 
 fn open_listeners(net: &Net, id: &SandboxId) -> Result<Vec<(BoundPort, PortListener)>> {

@@ -65,7 +65,7 @@ impl ChangeTracker {
         let synced_namespaces = std::mem::take(&mut self.in_sync);
         let Some((monitor, _)) = &self.notices else { return Scan::default() };
         let all_namespaces = tracked_namespaces(paths, desired_plan).unwrap_or_default();
-        let Ok(changed_namespaces) = monitor.drain_changed_namespaces() else {
+        let Ok(changes) = monitor.drain_changed_namespaces() else {
             // Netlink notifications were lost, so any namespace may have changed. Resubscribe and scan them all. Still record this scan's
             // results, because so many changes lead to a second scan that runs under the network state lock.
             self.notices = None;
@@ -73,7 +73,7 @@ impl ChangeTracker {
             return Scan { shares: all_namespaces, ..Scan::default() };
         };
         let is_netns_unchanged =
-            |nsid| !changed_namespaces.routing.contains(&Some(nsid)) && !changed_namespaces.rules.contains(&Some(nsid));
+            |nsid| !changes.routing.contains(&Some(nsid)) && !changes.rules.contains(&Some(nsid));
         let skipped_namespaces = all_namespaces.iter().filter(|(netns, tracked_entry)| {
             is_netns_unchanged(tracked_entry.0) && synced_namespaces.get(netns) == Some(tracked_entry)
         });
@@ -81,7 +81,7 @@ impl ChangeTracker {
         // The host's namespace may have an nsid too.
         let nsids: BTreeSet<Option<i32>> = all_namespaces.values().map(|(nsid, _)| Some(*nsid)).collect();
         Scan {
-            with_ports: self.is_host_whole && changed_namespaces.routing.is_subset(&nsids),
+            with_ports: self.is_host_whole && changes.routing.is_subset(&nsids),
             shares: all_namespaces,
             skipped: skipped_namespaces,
         }
@@ -154,7 +154,7 @@ fn tracked_namespaces(paths: &NetPaths, desired_plan: &Plan) -> io::Result<Track
         let NetnsId::Named(name) = netns else { continue };
         // The namespace may be removed concurrently.
         let Ok(netns_file) = File::open(paths.namespace_file(name)) else { continue };
-        let Ok(Some(number)) = monitor::get_nsid(&socket, netns_file.as_fd()) else {
+        let Ok(Some(nsid)) = monitor::get_nsid(&socket, netns_file.as_fd()) else {
             monitor::assign_nsid(&socket, netns_file.as_fd()).ok();
             continue;
         };
@@ -169,7 +169,7 @@ fn tracked_namespaces(paths: &NetPaths, desired_plan: &Plan) -> io::Result<Track
                     .extend(planned_link.map(|link| (port.clone(), link.clone())));
             }
         }
-        namespaces.insert(netns.clone(), (number, netns_plan));
+        namespaces.insert(netns.clone(), (nsid, netns_plan));
     }
     Ok(namespaces)
 }

@@ -176,7 +176,8 @@ impl Net {
         findings
     }
 
-    /// Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else does.
+    /// Reports corrupted tunnel checksums. Some virtual NICs compute wrong checksums for encapsulated packets: pings pass, and nothing else
+    /// does.
     fn check_tunnel_checksums(&self, record: &NodeRecord, should_repair: bool) -> Result<Option<Finding>> {
         // Errors from the checksum probe are ignored here, because a failure to probe has already been reported.
         let has_bad_checksums = || matches!(self.probe_checksum_corruption(record), Ok(Some(true)));
@@ -228,12 +229,12 @@ impl Net {
     /// The probe cannot be run.
     pub fn probe_and_fix_checksums(&self) -> Result<bool> {
         let Some(record) = self.load_node_record()? else { return Ok(false) };
-        let are_spoilt = self.probe_checksum_corruption(&record)?;
-        if are_spoilt == Some(true) {
+        let is_corrupted = self.probe_checksum_corruption(&record)?;
+        if is_corrupted == Some(true) {
             tracing::warn!("this machine's network card corrupts checksums in tunnels: disabling checksum offload");
             self.disable_checksum_offload(&record)?;
         }
-        Ok(are_spoilt.is_some())
+        Ok(is_corrupted.is_some())
     }
 }
 
@@ -264,15 +265,15 @@ fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Ve
 fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
-        let mut nodes_per_address: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
+        let mut node_count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
         for (node, _) in remote_balancer_addresses(record, network) {
-            *nodes_per_address.entry(node).or_default() += 1;
+            *node_count.entry(node).or_default() += 1;
         }
-        for (node, nodes_per_address) in
-            nodes_per_address.into_iter().filter(|(_, nodes_per_address)| *nodes_per_address > 1)
+        for (node, node_count) in
+            node_count.into_iter().filter(|(_, node_count)| *node_count > 1)
         {
             findings.push(Finding::new(
-                format!("{nodes_per_address} nodes have the address {node}"),
+                format!("{node_count} nodes have the address {node}"),
                 "give each node its own address, and rejoin it with --advertise-addr",
             ));
         }

@@ -50,7 +50,7 @@ fn remove_static_fdb_entries(
     planned_state: &NetnsState,
     desired: &Plan,
 ) -> Result<Vec<Op>> {
-    let behind_ports =
+    let veth_peer_macs =
         planned_state.links.values().filter(|link| link.master.is_some()).filter_map(|link| match &link.kind {
             LinkKind::Veth { peer: Some((peer_netns, peer)), .. } => {
                 desired.namespaces.get(peer_netns)?.links.get(peer)?.mac
@@ -58,7 +58,7 @@ fn remove_static_fdb_entries(
             _ => None,
         });
     let managed_macs: BTreeSet<MacAddress> =
-        behind_ports.chain(planned_state.forwarding.keys().map(|(_, mac)| *mac)).collect();
+        veth_peer_macs.chain(planned_state.forwarding.keys().map(|(_, mac)| *mac)).collect();
     if managed_macs.is_empty() {
         return Ok(Vec::new());
     }

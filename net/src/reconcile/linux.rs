@@ -307,11 +307,11 @@ impl Linux {
     }
 
     fn change_link(&mut self, netns: &NetnsId, name: &str, link: &Link) -> Result<()> {
-        let master_link = match &link.master {
-            Some(master_link) => self.link_index(netns, master_link)?,
+        let master = match &link.master {
+            Some(master) => self.link_index(netns, master)?,
             None => None,
         };
-        let link_change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master: master_link };
+        let link_change = LinkChange { up: None, mac: link.mac.map(|mac| mac.0), mtu: link.mtu, master };
         let port = link.master.is_some().then_some(link.port);
         self.run_link_operation(
             netns,

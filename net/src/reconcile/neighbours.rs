@@ -64,8 +64,8 @@ pub(crate) fn announce_new_addresses(
     }
 }
 
-/// A late frame from the address's previous owner may have taught the bridge that the MAC is behind the tunnel; a server that only listens
-/// would then receive nothing for five minutes.
+/// Deletes the overlay bridge's learned FDB entry for the endpoint's MAC address. A late frame from the address's previous owner may have
+/// taught the bridge that the MAC is behind the tunnel; a server that only listens would then receive nothing for five minutes.
 fn delete_learned_fdb_entry(state: &State, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (netns, operation) = (state.overlay_namespace(&endpoint.network), || format!("unlearn {}", endpoint.mac));
     linux.run_link_operation(&netns, names::OVERLAY_VXLAN, operation, |socket, tunnel_index| {
@@ -73,8 +73,8 @@ fn delete_learned_fdb_entry(state: &State, endpoint: &Endpoint, linux: &mut Linu
     })
 }
 
-/// A link announces its addresses whenever its MAC address is set, even to the same value (`arp_notify`, `ndisc_notify`
-/// in the kernel's ip-sysctl).
+/// Makes the endpoint announce its addresses once its bridge port is running. A link announces them whenever its MAC address is set, even
+/// to the same value (`arp_notify`, `ndisc_notify` in the kernel's ip-sysctl).
 fn announce_endpoint(record: &SandboxRecord, endpoint: &Endpoint, linux: &mut Linux) -> Result<()> {
     let (id, operation) = (&record.intent.id, || format!("announce {}", endpoint.interface));
     linux.run_link_operation(

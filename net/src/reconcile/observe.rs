@@ -59,13 +59,13 @@ pub fn is_physical_link(link: &str) -> bool {
 }
 
 /// Reads the kernel's network state for the namespaces and links in `scope`. Overlay and load balancer namespaces can have thousands of
-/// entries, so their state is taken from `cached_state` if available. Their interfaces are always read, because connecting or disconnecting
-/// a container changes them.
+/// entries, so their state is taken from `cached` if available. Their interfaces, addresses and routes are always read, because connecting
+/// or disconnecting a container changes the interfaces.
 pub(crate) fn observe_kernel_state(
     linux: &mut Linux,
     scope: &Scope,
     desired_plan: &Plan,
-    mut cached_state: Plan,
+    mut cached: Plan,
 ) -> Result<Plan> {
     let mut observed_plan = Plan::default();
     let mut link_indices = BTreeMap::new();
@@ -79,17 +79,17 @@ pub(crate) fn observe_kernel_state(
         if planned_state.is_some_and(|planned_state| planned_state.ipsec.is_some()) {
             netns_state.ipsec = observe_ipsec(linux, netns)?;
         }
-        match cached_state.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
-            Some(cached_state) => {
+        match cached.namespaces.get_mut(netns).filter(|_| *netns_scope == NetnsScope::Whole) {
+            Some(cached) => {
                 observe_routes(linux, netns, netns_scope, planned_state, &mut netns_state)?;
-                reuse_known_state(cached_state, &mut netns_state);
+                reuse_known_state(cached, &mut netns_state);
             }
             None if planned_state.is_some() || *netns_scope == NetnsScope::Whole => {
                 observe_namespace_state(linux, netns, netns_scope, planned_state, &mut netns_state)?
             }
             None => {}
         }
-        // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached_state`.
+        // The nftables table for bridged frames changes as containers come and go, so it is read even if the rest was taken from `cached`.
         if planned_state.is_some_and(|planned_state| planned_state.guard.is_some())
             || matches!(netns_scope, NetnsScope::Links { firewall: true, .. })
         {
@@ -100,7 +100,7 @@ pub(crate) fn observe_kernel_state(
     match_veth_peers(&mut observed_plan, desired_plan, &link_indices);
     linux.cache_link_indices(link_indices.into_iter().map(|(link, (index, _))| (link, index)));
     for (netns, netns_state) in &mut observed_plan.namespaces {
-        keep_known_veth_peers(cached_state.namespaces.get(netns), netns_state);
+        keep_known_veth_peers(cached.namespaces.get(netns), netns_state);
     }
     Ok(observed_plan)
 }
@@ -308,31 +308,31 @@ fn observe_routes(
     netns_state: &mut NetnsState,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
-    let planned_routes = || desired.into_iter().flat_map(|desired| &desired.routes);
-    let mut observed_routes = Vec::new();
-    for family in address_families_to_observe(planned_routes().map(|route| route.destination.addr())) {
-        observed_routes.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
+    let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
+    let mut observed = Vec::new();
+    for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
+        observed.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
     }
-    observed_routes.retain(|observed_routes| !observed_routes.by_kernel && observed_routes.link != 0);
+    observed.retain(|observed| !observed.by_kernel && observed.link != 0);
     // Fetch only the links that routes use: there may be a bridge port for each container, and no route uses those.
     let mut links = Vec::new();
-    for index in observed_routes.iter().map(|observed_routes| observed_routes.link).collect::<BTreeSet<u32>>() {
+    for index in observed.iter().map(|observed| observed.link).collect::<BTreeSet<u32>>() {
         links.extend(route::link_by_index(socket, index).map_err(observe_error("links", netns))?);
     }
-    for observed_routes in observed_routes {
-        let Some(link) = links.iter().find(|link| link.index == observed_routes.link) else { continue };
+    for observed in observed {
+        let Some(link) = links.iter().find(|link| link.index == observed.link) else { continue };
         let route = Route {
-            destination: observed_routes.destination,
-            gateway: observed_routes.gateway,
+            destination: observed.destination,
+            gateway: observed.gateway,
             link: link.name.clone(),
         };
         let is_managed = match netns_scope {
             NetnsScope::Whole => true,
-            NetnsScope::Sandbox { .. } if observed_routes.destination.prefix_len() == 0 => {
+            NetnsScope::Sandbox { .. } if observed.destination.prefix_len() == 0 => {
                 netns_state.links.contains_key(&link.name)
             }
             NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => {
-                planned_routes().any(|planned_routes| *planned_routes == route)
+                planned().any(|planned| *planned == route)
             }
         };
         if is_managed {

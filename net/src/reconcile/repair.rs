@@ -120,10 +120,10 @@ impl Net {
 
     /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
     /// needs checking.
-    fn host_rules_match_plan(&self, state: &State, linux_kernel: &mut Linux) -> Result<bool> {
+    fn host_rules_match_plan(&self, state: &State, linux: &mut Linux) -> Result<bool> {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);
-        let observed_plan = observe::observe_kernel_state(linux_kernel, &scope, &desired_plan, Plan::default())?;
+        let observed_plan = observe::observe_kernel_state(linux, &scope, &desired_plan, Plan::default())?;
         Ok(diff::diff(&observed_plan, &desired_plan).is_empty())
     }
 
@@ -136,16 +136,16 @@ impl Net {
     }
 
     /// After connecting the container `new_sandbox`, repairs container networking if a host-side veth interface is not up or a bridge had
-    /// to be recreated. `previous_plan` is the kernel state observed before the container was connected.
+    /// to be recreated. `observed_before` is the kernel state observed before the container was connected.
     pub(crate) fn repair_after_connect(
         &self,
         state: &State,
         new_sandbox: &SandboxRecord,
-        previous_plan: &Plan,
+        observed_before: &Plan,
         linux: &mut Linux,
     ) {
         if !fingerprint::are_links_up(&fingerprint::bridge_port_names(state))
-            || was_bridge_recreated(state, new_sandbox, previous_plan)
+            || was_bridge_recreated(state, new_sandbox, observed_before)
         {
             self.repair_best_effort(state, &mut ChangeTracker::default(), linux);
         }
@@ -182,8 +182,8 @@ fn is_in_bridge_namespace(network_state: &State, bridges: &[String]) -> bool {
 
 /// Whether a bridge was created for `new_sandbox` although its network has other containers: their links then exist but
 /// are attached to no bridge.
-fn was_bridge_recreated(state: &State, new_sandbox: &SandboxRecord, previous_plan: &Plan) -> bool {
-    let Some(host_state) = previous_plan.namespaces.get(&NetnsId::Host) else { return false };
+fn was_bridge_recreated(state: &State, new_sandbox: &SandboxRecord, observed_before: &Plan) -> bool {
+    let Some(host_state) = observed_before.namespaces.get(&NetnsId::Host) else { return false };
     let bridged_endpoints = new_sandbox.sandbox.endpoints.iter().filter(|endpoint| endpoint.is_bridged());
     let networks = bridged_endpoints.filter_map(|endpoint| state.networks.get(&endpoint.network));
     networks.filter(|network| !host_state.links.contains_key(&plan::bridge_name(network))).any(|network| {

@@ -141,9 +141,9 @@ impl NodeRecord {
 
     /// The link MTU of an overlay, in octets.
     pub(crate) fn overlay_mtu(&self, network: &OverlayIntent) -> u32 {
-        let effective_mtu =
+        let underlay_mtu =
             self.intent.underlay_mtu.map_or(self.underlay_mtu, |swarm_min| swarm_min.min(self.underlay_mtu));
-        network.mtu.unwrap_or_else(|| effective_mtu.saturating_sub(encapsulation_overhead(network)))
+        network.mtu.unwrap_or_else(|| underlay_mtu.saturating_sub(encapsulation_overhead(network)))
     }
 
     /// The size of an overlay's largest packet after encapsulation, in bytes.
@@ -183,7 +183,7 @@ pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, service
         }
     }
     if !new_keys.is_empty() {
-        // A range as large as the existing and new firewall marks together always has enough free marks.
+        // A range with as many marks as there are existing and new services together always contains enough free marks.
         let mut is_mark_free = vec![true; firewall_marks.len() + new_keys.len()];
         for mark in firewall_marks.values() {
             if let Some(is_mark_free) = is_mark_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
@@ -350,24 +350,24 @@ impl State {
 
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
-        let attached_endpoints = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached_endpoints = attached_endpoints
+        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached = attached
             .filter(|endpoint| endpoint.network == network.id)
             .map(|endpoint| endpoint.address.addr());
         let ingress_address = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
         let ingress_address = ingress_address.filter(|_| network.name == names::GATEWAY_BRIDGE);
-        attached_endpoints.chain(network.gateway).chain(ingress_address).collect()
+        attached.chain(network.gateway).chain(ingress_address).collect()
     }
 
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
-        let attached_endpoints = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached_endpoints = attached_endpoints
+        let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
+        let attached = attached
             .filter(|endpoint| endpoint.network == network.id)
             .filter_map(|endpoint| endpoint.ipv6.as_ref());
         let mesh_address = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
-        attached_endpoints.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh_address).collect()
+        attached.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh_address).collect()
     }
 
     /// The host's bridge networks that are in use.

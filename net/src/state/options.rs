@@ -148,7 +148,7 @@ fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Opt
         }
         _ => (false, "is not supported"),
     };
-    let needs_machine = match option {
+    let needs_host_interfaces = match option {
         SOURCE_IPV4 | SOURCE_IPV6 | TRUSTED => true,
         MODE_IPV4 | MODE_IPV6 => {
             matches!(GatewayMode::parse(value), Some(GatewayMode::Unprotected | GatewayMode::Routed))
@@ -157,7 +157,7 @@ fn option_rejection_reason(spec: &NetworkSpec, option: &str, value: &str) -> Opt
     };
     match is_value_valid {
         false => Some(reason),
-        true => (needs_machine && lacks_network_admin_rights())
+        true => (needs_host_interfaces && lacks_network_admin_rights())
             .then_some("needs access to the host's interfaces: run skep as root"),
     }
 }

@@ -242,7 +242,7 @@ fn sort_networks(mut networks: Vec<NetworkDefinition>) -> Vec<NetworkDefinition>
     networks
 }
 
-/// A full id wins over a name: a network can be named like the id of another.
+/// Finds a network by full ID or name. The ID takes precedence, because a network can be named like the ID of another.
 fn find_by_id_or_name<'a>(networks: &'a [NetworkDefinition], name: &str) -> Option<&'a NetworkDefinition> {
     networks
         .iter()

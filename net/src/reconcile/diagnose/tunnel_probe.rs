@@ -129,8 +129,8 @@ impl MarkerListener {
         // A timeout of zero is an error, which ends the loop.
         while self.0.set_read_timeout(Some(deadline.saturating_duration_since(Instant::now()))).is_ok() {
             let Ok(length) = self.0.recv(&mut packet) else { continue };
-            let payload = usize::from(packet[0] & 0xf) * 4 + UDP_HEADER;
-            if packet.get(payload..length) == Some(&marker.to_be_bytes()[..]) {
+            let payload_offset = usize::from(packet[0] & 0xf) * 4 + UDP_HEADER;
+            if packet.get(payload_offset..length) == Some(&marker.to_be_bytes()[..]) {
                 return true;
             }
         }

@@ -85,8 +85,8 @@ fn link_is_kept(name: &str, old: &NetnsState, new: &NetnsState) -> bool {
     }
 }
 
-/// Whether one of a service's backends continues to serve. If none does, the old ones are removed or drained only after
-/// the new ones are added, as clients keep arriving.
+/// Whether one of a service's backends continues to serve, or no backend is meant to serve at all. Otherwise the old backends are removed
+/// or drained only after the new ones are added, as clients keep arriving.
 fn keeps_serving_backend(old_weights: &BTreeMap<Ipv4Addr, u32>, new_weights: &BTreeMap<Ipv4Addr, u32>) -> bool {
     new_weights.iter().all(|(_, weight)| *weight == 0)
         || new_weights
@@ -353,17 +353,17 @@ fn sync_virtual_services(
         if old_backends.is_none() {
             ops.push(Op::AddService { netns: clone_netns(), mark: *fwmark });
         }
-        let current_algorithm =
+        let current =
             if old_backends.is_some() { old_state.balances.get(fwmark).copied() } else { Some(Balance::default()) };
         if let Some(balance_method) =
-            new_state.balances.get(fwmark).copied().filter(|balance_method| current_algorithm != Some(*balance_method))
+            new_state.balances.get(fwmark).copied().filter(|balance_method| current != Some(*balance_method))
         {
             ops.push(Op::SetBalance { netns: clone_netns(), mark: *fwmark, balance: balance_method });
         }
         for (backend, weight) in backends {
-            let current_algorithm = old_backends.and_then(|old_backends| old_backends.get(backend));
-            let is_draining = *weight == 0 && current_algorithm.is_some();
-            if current_algorithm != Some(weight) && !is_draining {
+            let current = old_backends.and_then(|old_backends| old_backends.get(backend));
+            let is_draining = *weight == 0 && current.is_some();
+            if current != Some(weight) && !is_draining {
                 ops.push(Op::SetBackend { netns: clone_netns(), mark: *fwmark, backend: *backend, weight: *weight });
             }
         }
