@@ -15,7 +15,8 @@ pub(crate) fn is_dynamic_key(key: &str) -> bool {
     ["http", "tcp", "udp", "tls"].iter().any(|section| is_within(key, section))
 }
 
-/// Reads `paths` with `reader`, and the files that they name with `reference_reader`.
+/// Reads Traefik's dynamic options from `paths` with `reader`. The `usersfile` files that those options name are read with
+/// `reference_reader`.
 pub(crate) fn read(
     paths: &[String],
     reader: Reader<'_>,

@@ -95,8 +95,8 @@ fn find_traefik<'a>(services: &'a [Service], sources: &Sources<'_>, report: &mut
         ([only_match], _) => return Some(only_match),
         ([], None) => {}
         ([], Some(name)) => report.add_unread(name, "there is no such service: give its full name, as STACK_SERVICE"),
-        (multiple_matches, _) => {
-            let names = Vec::from_iter(multiple_matches.iter().map(|service| service.name.as_str())).join(", ");
+        (candidates, _) => {
+            let names = Vec::from_iter(candidates.iter().map(|service| service.name.as_str())).join(", ");
             report.add_unread(&names, "several services run Traefik: choose one with --traefik-service");
         }
     }
