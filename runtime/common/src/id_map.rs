@@ -72,11 +72,11 @@ impl IdMap {
     }
 
     /// Maps an id to its value outside the user namespace.
-    pub fn outside(&self, namespace_id: u32) -> Option<u32> {
+    pub fn outside(&self, inside_id: u32) -> Option<u32> {
         let mapped_range = self.0.iter().find(|mapped_range| {
-            namespace_id.checked_sub(mapped_range.inside).is_some_and(|offset| offset < mapped_range.count)
+            inside_id.checked_sub(mapped_range.inside).is_some_and(|offset| offset < mapped_range.count)
         })?;
-        mapped_range.outside.checked_add(namespace_id - mapped_range.inside)
+        mapped_range.outside.checked_add(inside_id - mapped_range.inside)
     }
 
     /// The highest ID of the contiguous range that starts at 0.

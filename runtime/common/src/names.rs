@@ -90,8 +90,8 @@ pub struct BlobNameError;
 /// # Errors
 /// The name is invalid.
 pub fn check_blob_name(name: &str) -> Result<(), BlobNameError> {
-    let ends_well = name.ends_with(|c: char| c.is_ascii_alphanumeric());
-    if is_restricted(name) && ends_well && name.len() <= BLOB_NAME_LENGTH_MAX { Ok(()) } else { Err(BlobNameError) }
+    let has_valid_end = name.ends_with(|c: char| c.is_ascii_alphanumeric());
+    if is_restricted(name) && has_valid_end && name.len() <= BLOB_NAME_LENGTH_MAX { Ok(()) } else { Err(BlobNameError) }
 }
 
 /// Whether a text names a device of the Container Device Interface: `vendor.com/class=name`.

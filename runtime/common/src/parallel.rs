@@ -19,7 +19,7 @@ pub fn each<T: Sync, R: Send>(
     }
     let next_item = AtomicUsize::new(0);
     let (sender, result_rx) = mpsc::channel();
-    let go_on = &|sender: &mpsc::Sender<(usize, R)>| loop {
+    let run_worker = &|sender: &mpsc::Sender<(usize, R)>| loop {
         let item_index = next_item.fetch_add(1, Ordering::Relaxed);
         let Some(item) = items.get(item_index) else { break };
         if sender.send((item_index, work(item))).is_err() {
@@ -30,10 +30,10 @@ pub fn each<T: Sync, R: Send>(
         for spawned_count in 0..thread_count {
             let thread_sender = sender.clone();
             let thread = thread::Builder::new().name("at-once".to_owned());
-            if thread.spawn_scoped(scope, move || go_on(&thread_sender)).is_err() {
+            if thread.spawn_scoped(scope, move || run_worker(&thread_sender)).is_err() {
                 // No more threads can be spawned: the existing ones do all the work, or this one does.
                 if spawned_count == 0 {
-                    go_on(&sender);
+                    run_worker(&sender);
                 }
                 break;
             }

@@ -96,7 +96,7 @@ fn parse_tcp_passive_opens(counters: &str) -> Option<u64> {
     count.parse().ok()
 }
 
-/// The number of inbound connections in this process's network namespace, excluding loopback ones.
+/// The number of inbound connections in the network namespace of process `pid`, excluding loopback ones.
 pub fn inbound_connection_count(pid: i32) -> usize {
     let read_table = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}")).unwrap_or_default();
     let sctp_sockets = [("sctp/eps", LISTENING), ("sctp/assocs", ESTABLISHED)]

@@ -1,4 +1,5 @@
-//! Lets code that waits for another process say so to the user of a command. The settings apply to the whole process.
+//! Prints notices to the user while a command waits for another process, and scales the timeouts of such waits. The settings apply to the
+//! whole process.
 
 use std::sync::OnceLock;
 use std::time::Duration;

@@ -189,7 +189,8 @@ impl<T> Cache<T> {
     }
 }
 
-/// Reuses the entry in `previous_entries` if it is still valid.
+/// Returns the directory's value from `previous_entries` if its stamp is unchanged, and otherwise loads it. The value is stored in
+/// `cache_entries` if the directory has a stamp.
 fn reuse_or_read<T, E>(
     previous_entries: &mut CacheEntries<T>,
     cache_entries: &mut CacheEntries<T>,

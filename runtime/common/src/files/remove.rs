@@ -47,7 +47,8 @@ pub fn remove_tree_at(parent: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
     remove_with_retries(parent, Path::new(""), name)
 }
 
-/// Retries because a process that waits for a lock recreates its file in a directory that is being emptied.
+/// Removes a tree, and retries if a directory is not empty. A process that waits for a lock can recreate its lock file in a directory that
+/// is being emptied.
 fn remove_with_retries(parent: BorrowedFd<'_>, parent_path: &Path, name: &OsStr) -> io::Result<()> {
     if Path::new(name).file_name() != Some(name) {
         return Err(Errno::EINVAL.into());
@@ -130,10 +131,11 @@ impl<'a> Removal<'a> {
         ignore_missing(unlinkat(self.directory(), &*emptied_dir.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
     }
 
-    /// Opens `..`. If it is no longer the directory of `directory_level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger a retry.
-    fn reopen_parent(&self, directory_level: &Level) -> io::Result<OwnedFd> {
+    /// Opens `..`. If that is no longer the directory of `parent_level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger
+    /// a retry.
+    fn reopen_parent(&self, parent_level: &Level) -> io::Result<OwnedFd> {
         match open_unless_mounted(self.directory(), OsStr::new("..")) {
-            Ok(Some(parent)) if fstat(&parent).map(|it| (it.st_dev, it.st_ino))? == directory_level.identity => {
+            Ok(Some(parent)) if fstat(&parent).map(|it| (it.st_dev, it.st_ino))? == parent_level.identity => {
                 Ok(parent)
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

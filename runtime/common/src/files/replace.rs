@@ -62,9 +62,9 @@ fn overwrite_file_content(mut file: &File, path: &Path, content: &[u8]) -> Resul
 
 /// Like [`replace`], but also works on a full disk: the temporary file remains, with space reserved for the next content.
 ///
-/// Replaces a file and reserves disk space for its next write, so that it can be written on a full disk. Use it for records that must be
-/// written before anything can be removed, and for one-time events that must be known later. The next content may be one block longer than
-/// this one. If another process first takes the space freed by the old content, there is no reserve until the next write.
+/// Use it for records that must be written before anything can be removed, and for one-time events that must be known later. The next
+/// content may be one block longer than this one. If another process first takes the space freed by the old content, there is no reserve
+/// until the next write.
 ///
 /// # Errors
 /// The same errors as [`replace`].

@@ -33,9 +33,9 @@ pub fn directory_size(directory: &Path) -> DirectorySize {
     let Ok((root_fd, stat)) = root_fd.and_then(|root_fd| fstat(&root_fd).map(|stat| (root_fd, stat))) else {
         return DirectorySize::default();
     };
-    let mut count = SizeCounter { device: stat.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
-    count.measure_directory_tree(&root_fd, stat.st_ino);
-    count.size
+    let mut counter = SizeCounter { device: stat.st_dev, linked: HashSet::new(), size: DirectorySize::default() };
+    counter.measure_directory_tree(&root_fd, stat.st_ino);
+    counter.size
 }
 
 /// A directory on the traversal stack.

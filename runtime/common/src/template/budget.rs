@@ -96,7 +96,7 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
             budget_bytes / STEP
         )),
     };
-    let (on_index, on_join, on_printf) = (charge_budget.clone(), charge_budget.clone(), charge_budget.clone());
+    let (charge_index, charge_join, charge_printf) = (charge_budget.clone(), charge_budget.clone(), charge_budget.clone());
     template
         .func(COUNT, move |items| {
             charge_budget(STEP + total_size_in_bytes(items))?;
@@ -105,17 +105,17 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
         .func("index", move |items| {
             // Charge the size of the whole map for `index`, because it scans every entry when the key is missing.
             if let [map @ Item::Map(_), ..] = items {
-                on_index(item_size_in_bytes(map))?;
+                charge_index(item_size_in_bytes(map))?;
             }
             functions::index(items)
         })
         .func("join", move |items| {
             if let [parts @ (Item::List(_) | Item::Map(_)), separator, ..] = items {
-                on_join(parts.len().unwrap_or(0).saturating_mul(item_size_in_bytes(separator)))?;
+                charge_join(parts.len().unwrap_or(0).saturating_mul(item_size_in_bytes(separator)))?;
             }
             // In a service's templates, Docker has `join SEPARATOR WORD…`.
             if let [separator @ Item::String(_), parts @ ..] = items {
-                on_join(
+                charge_join(
                     parts
                         .iter()
                         .map(|part| item_size_in_bytes(part).saturating_add(item_size_in_bytes(separator)))
@@ -126,7 +126,7 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
             functions::join(items)
         })
         .func("printf", move |items| {
-            on_printf(max_printf_output_growth(items))?;
+            charge_printf(max_printf_output_growth(items))?;
             // The library's built-in `printf` can only be called from a template.
             let arguments: Vec<String> =
                 (0..items.len()).map(|argument_index| format!("(index . {argument_index})")).collect();

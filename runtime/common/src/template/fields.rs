@@ -122,8 +122,8 @@ impl Fields {
                 self.rewrite_expression(expression, argument_usage)?;
             }
         }
-        let Some(first_argument) = command.args.first_mut() else { return Ok(()) };
-        if let Some(mut call) = self.rewrite_lookup_as_call(first_argument, value_usage)? {
+        let Some(command_head) = command.args.first_mut() else { return Ok(()) };
+        if let Some(mut call) = self.rewrite_lookup_as_call(command_head, value_usage)? {
             call.extend(command.args.drain(1..));
             command.args = call;
         }

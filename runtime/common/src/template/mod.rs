@@ -63,7 +63,7 @@ fn parse_template(
     text: &str,
     input_kind: Data,
     lookups: Vec<(&'static str, Lookup)>,
-    bytes: Option<usize>,
+    budget_bytes: Option<usize>,
 ) -> Result<Compiled, String> {
     budget::check_else_chain_depth(text).map_err(|failure| error_message(&failure))?;
     let (mut tree, named_templates) = Parser::with_name(Some(""), text, "{{", "}}")
@@ -76,13 +76,13 @@ fn parse_template(
     for (name, lookup) in lookups {
         template = template.func(name, functions::wrap_lookup_function(lookup));
     }
-    if let Some(bytes) = bytes {
+    if let Some(budget_bytes) = budget_bytes {
         budget::add_cost_counting_to_list(&mut tree);
-        template = budget::add_budget(template, bytes);
+        template = budget::add_budget(template, budget_bytes);
     }
     for mut define in named_templates {
         fields.rewrite_list(&mut define.body)?;
-        if bytes.is_some() {
+        if budget_bytes.is_some() {
             budget::add_cost_counting_to_list(&mut define.body);
         }
         template = template.add_parse_tree(&define.name, define.body);

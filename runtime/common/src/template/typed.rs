@@ -49,7 +49,7 @@ pub(super) fn json_key(name: &str) -> &str {
 }
 
 /// The value of a field that is a duration: text such as `1m30s` if it is printed, otherwise nanoseconds.
-pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_template_output: bool) -> Option<Item> {
+pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_printed: bool) -> Option<Item> {
     let Item::Map(fields) = map else { return None };
     let (struct_name, ..) = DURATIONS.iter().find(|(struct_name, key, names)| {
         names.contains(&name) && parent.map_or_else(|| fields.contains_key(*key), |parent| parent == *struct_name)
@@ -61,7 +61,7 @@ pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_te
         None if matches!(*struct_name, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
         None => 0,
     };
-    Some(if is_template_output {
+    Some(if is_printed {
         Item::String(crate::duration::display(nanoseconds).into())
     } else {
         Item::Int(nanoseconds)
