@@ -82,7 +82,7 @@ fn apply_edits(container: &mut KernelConfig, edits: &Edits) -> Result<(), String
     Ok(())
 }
 
-/// Fields that the spec omits are taken from the host's device node.
+/// Converts a CDI device node. Fields that the spec omits are taken from the host's device node.
 fn to_device_node(cdi_node: &spec::DeviceNode) -> Result<DeviceNode, String> {
     let host_path = cdi_node.host_path.clone().unwrap_or_else(|| PathBuf::from(&cdi_node.path));
     let device_type = match cdi_node.kind.as_str() {
@@ -140,9 +140,9 @@ fn to_mount(cdi_mount: &spec::Mount) -> Result<Mount, String> {
             "shared" => propagation = Propagation::Shared,
             "rshared" => propagation = Propagation::Rshared,
             _ if cdi_mount.kind == "tmpfs" => {}
-            unsupported_option => {
+            unsupported => {
                 return Err(format!(
-                    "the mount option {unsupported_option:?} of {} is not supported",
+                    "the mount option {unsupported:?} of {} is not supported",
                     cdi_mount.container_path
                 ));
             }
@@ -162,8 +162,8 @@ fn to_mount(cdi_mount: &spec::Mount) -> Result<Mount, String> {
             noexec: has_option("noexec"),
             own_ids: false,
         },
-        unsupported_option => {
-            return Err(format!("unsupported mount type {unsupported_option:?} for {}", cdi_mount.container_path));
+        unsupported => {
+            return Err(format!("unsupported mount type {unsupported:?} for {}", cdi_mount.container_path));
         }
     };
     Ok(Mount { target: cdi_mount.container_path.clone(), read_only: has_option("ro"), kind: mount_kind })

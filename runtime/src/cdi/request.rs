@@ -74,7 +74,7 @@ impl DeviceRequest {
             0 => self.ids.clone(),
             ..0 => vec!["all".to_owned()],
             // Cap the requested GPU count at 1024, which is more than any host has. An excessive count still fails with an error that names
-            // the first missing device.
+            // the missing devices.
             1.. => (0..self.count.min(1024)).map(|number| number.to_string()).collect(),
         };
         let is_available = |gpu_kind: &&str| devices.names().any(|name| name.split('=').next() == Some(*gpu_kind));

@@ -42,7 +42,7 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
     let (group, mode) =
         source_metadata.map_or_else(|| (docker_group_id(), 0o660), |stat| (Some(stat.gid()), stat.mode() & 0o777));
     files::remove_file(&path)?;
-    let bind_listener = || {
+    let bind_and_spawn = || {
         installed_api::check_available()?;
         let listener = files::open_socket(&paths.run, API_SOCKET, UnixListener::bind)?;
         chown(&path, None, group)?;
@@ -52,7 +52,7 @@ pub(crate) fn start_socket_activator(roots: &Roots, id: &str, source: &Path) -> 
             .args(roots.helper_arguments(id))
             .spawn_detached(Some(listener.as_fd()), None)
     };
-    bind_listener().map_err(Error::file_error("serve the Engine API at", &path))
+    bind_and_spawn().map_err(Error::file_error("serve the Engine API at", &path))
 }
 
 fn docker_group_id() -> Option<u32> {

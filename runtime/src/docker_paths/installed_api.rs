@@ -45,7 +45,7 @@ fn find_in(search_path: &OsStr) -> io::Result<PathBuf> {
     directories
         .map(|directory| directory.join("skep"))
         .find(|path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0))
-        // Skip this program's own binary: if it is installed as `skep`, it would execute itself forever.
+        // Fail if the first match is this program's own binary: if it is installed as `skep`, it would execute itself forever.
         .filter(|path| device_and_inode(path) != device_and_inode(Path::new("/proc/self/exe")))
         .ok_or_else(|| {
             io::Error::other(format!(

@@ -79,7 +79,7 @@ pub struct KernelConfig {
     pub hooks: Vec<Hook>,
     /// Full access: all capabilities and devices, no seccomp filter, writable `/sys`.
     ///
-    /// Whether the container is privileged. If so, the caller must leave `masked_paths` and `read_only_paths` empty.
+    /// If this is set, the caller must leave `masked_paths` and `read_only_paths` empty.
     #[serde(default)]
     pub privileged: bool,
     /// The container's cgroups are writable, as in a privileged container.

@@ -172,11 +172,11 @@ fn create_container(
         peers: propagation_peers,
     };
 
-    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
+    let (channel, child_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     let fence_timer = timer.filter(|_| config.namespaces.pid == Namespace::Private).map(|timer| timer.as_raw_fd());
     let executor = InitExecutor {
         fence_timer,
-        channel: far_end.as_raw_fd(),
+        channel: child_end.as_raw_fd(),
         cgroup_handles: cgroup_handles.iter().map(AsRawFd::as_raw_fd).collect(),
         cgroup_namespace: CgroupNamespace::open(&config.namespaces.cgroup)?,
         plan: Rc::new(pre_exec_plan),
@@ -188,7 +188,7 @@ fn create_container(
     let cgroup_mask = CgroupMask::new(bundle_dir)?;
     spec::write_config_json(config, bundle_dir, cgroup_mask.dummy_cgroup_path())?;
     let build_result = build_with_libcontainer(config, bundle_dir, stdio, executor);
-    drop((far_end, cgroup_handles, cgroup_mask));
+    drop((child_end, cgroup_handles, cgroup_mask));
 
     let mut init_report = Report::default();
     let container = match build_result {
@@ -318,15 +318,15 @@ pub fn start(created_container: &mut Created) -> Result<()> {
 /// Removes what the kernel holds for the container: processes left in its cgroups, the cgroups,
 /// its mounts, libcontainer's state. The writable layer stays.
 ///
-/// Deletes the container's kernel state. It is idempotent and needs only the configuration, so it works after the shim was killed.
+/// The call is idempotent and needs only the configuration, so it works after the shim was killed.
 ///
 /// # Errors
 /// The first failure; the rest is still removed.
 pub fn delete(config: &KernelConfig) -> Result<()> {
-    let cgroup_state = Paths::find(&config.cgroup).and_then(|cgroup_state| cgroup_state.kill_and_remove_cgroups());
+    let cgroups = Paths::find(&config.cgroup).and_then(|cgroups| cgroups.kill_and_remove_cgroups());
     let mounts = mounts::unmount_rootfs(&config.rootfs);
     let state_removal_result = remove_libcontainer_state(config);
-    cgroup_state.and(mounts).and(state_removal_result)
+    cgroups.and(mounts).and(state_removal_result)
 }
 
 fn remove_libcontainer_state(config: &KernelConfig) -> Result<()> {
@@ -414,7 +414,7 @@ impl InitExecutor {
                 Ok(slave)
             };
             let slave = open_pty().map_err(|error| setup_error("cannot allocate a pseudo-terminal", error))?;
-            let _set_terminal_result = self.terminal.set(slave);
+            let _set_result = self.terminal.set(slave);
         }
         let identity = user::resolve_user(&self.plan.user)?;
         post_pivot::chown_devices(&self.inside, &identity)?;
@@ -422,7 +422,7 @@ impl InitExecutor {
         for warning in propagation::join_peer_groups(&self.inside.peers) {
             send_message(sys::borrow_fd(self.channel), &Message::Warning(warning), None);
         }
-        let _set_terminal_result = self.found.set(identity);
+        let _set_result = self.found.set(identity);
         Ok(())
     }
 

@@ -38,9 +38,9 @@ pub(crate) fn receive_with_fds(stream: &UnixStream) -> io::Result<(Vec<u8>, Vec<
             }
         }
     }
-    let mut text = vec![0; (u32::from_be_bytes(length) as usize).min(64 << 10)];
-    (&*stream).read_exact(&mut text)?;
-    Ok((text, fds))
+    let mut payload = vec![0; (u32::from_be_bytes(length) as usize).min(64 << 10)];
+    (&*stream).read_exact(&mut payload)?;
+    Ok((payload, fds))
 }
 
 /// Duplicates the `count` sockets inherited from descriptor 3 on (sd_listen_fds(3)). The originals stay open.

@@ -192,19 +192,19 @@ fn fork_into_container(container: RunningContainer<'_>, pre_exec_plan: &Plan, st
         }
         Stdio::Terminal => None,
     };
-    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
+    let (channel, child_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in the container must not be able to inspect or trace the entering process (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let first_child = match sys::fork().map_err(syscall_error("fork"))? {
         Fork::Child => {
-            if let Err(error) = join_namespaces_and_fork(pre_exec_plan, container_handles, stdio_fds, &far_end) {
-                send_message(far_end.as_fd(), &Message::Failed(error), None);
+            if let Err(error) = join_namespaces_and_fork(pre_exec_plan, container_handles, stdio_fds, &child_end) {
+                send_message(child_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
         Fork::Parent(pid) => Pid::from_raw(pid),
     };
-    drop((far_end, stdio_fds, container_handles));
+    drop((child_end, stdio_fds, container_handles));
 
     let mut child_report = Report::default();
     let read_result = read_messages(&channel, &mut child_report, |child_report| child_report.pid.is_some());

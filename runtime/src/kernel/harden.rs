@@ -1,5 +1,5 @@
 //! Hardens a process before it touches a container, by re-executing it from a read-only mount (CVE-2019-5736):
-//! [`prepare_process`] in the process itself, or [`Helper::new_hardened`](super::helper::Helper::sealed) in its parent.
+//! [`prepare_process`] in the process itself, or [`Helper::new_hardened`](super::helper::Helper::new_hardened) in its parent.
 
 use std::ffi::{CString, OsString};
 use std::fs::{File, Permissions};

@@ -65,7 +65,7 @@ impl MountedLayers {
 
 impl Drop for MountedLayers {
     fn drop(&mut self) {
-        // Nothing is mounted there for a single-layer image; the detached unmount lets current users keep the tree. The
+        // The unmount fails harmlessly for a single-layer image, which is not mounted. `MNT_DETACH` lets current users keep the tree. The
         // directory stays: removing it would also remove mounts on it in other mount namespaces.
         umount2(&self.mount_point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).ok();
     }

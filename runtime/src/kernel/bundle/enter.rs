@@ -43,22 +43,22 @@ pub(super) struct HostHandles {
 impl HostHandles {
     pub(super) fn open(bundle: &Bundle, cloned_mounts: Option<Vec<Option<OwnedFd>>>) -> Result<Self> {
         let cgroup_paths = Paths::find(&bundle.cgroup)?;
-        let open_namespace_file = |path: &Path| {
-            let open_namespace_file = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
-            open_namespace_file.map_err(|error| file_error("open the namespace", path, error.into()))
+        let namespace_file = |path: &Path| {
+            let namespace_file = open(path, OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty());
+            namespace_file.map_err(|error| file_error("open the namespace", path, error.into()))
         };
         let mut namespaces_to_join = Vec::new();
         // Do not join an existing mount namespace at this point. The container's root file system is first assembled in a new mount
         // namespace, so that other processes cannot see it until it is complete.
         for namespace in bundle.namespaces.iter().filter(|namespace| namespace.kind != CloneFlags::CLONE_NEWNS) {
             if let Some(path) = &namespace.path {
-                namespaces_to_join.push((namespace.kind, namespace.name.clone(), open_namespace_file(path)?));
+                namespaces_to_join.push((namespace.kind, namespace.name.clone(), namespace_file(path)?));
             }
         }
         let mounts = match bundle.find_namespace(CloneFlags::CLONE_NEWNS).map(|namespace| &namespace.path) {
             Some(None) => None,
-            Some(Some(path)) => Some(open_namespace_file(path)?),
-            None => Some(open_namespace_file(Path::new("/proc/self/ns/mnt"))?),
+            Some(Some(path)) => Some(namespace_file(path)?),
+            None => Some(namespace_file(Path::new("/proc/self/ns/mnt"))?),
         };
         namespaces_to_join.sort_by_key(|(kind, ..)| *kind == CloneFlags::CLONE_NEWUSER);
         let clone_source =
@@ -128,8 +128,8 @@ pub(super) fn enter_namespaces_and_fork_init(
     let error_with_context = |context: String| move |error: nix::Error| setup_error(&context, error.desc());
     cgroup::join_cgroups(&host_handles.handles).map_err(|error| setup_error("cannot join the cgroups", error))?;
     // At this point the process still has the host's `/proc` and its privileges on the host.
-    if let Some(oom_score) = bundle.plan.oom_score_adj {
-        inherited::set_oom_score(Some(oom_score))?;
+    if let Some(oom_score_adj) = bundle.plan.oom_score_adj {
+        inherited::set_oom_score(Some(oom_score_adj))?;
     }
     pre_exec::raise_hard_rlimits(&bundle.plan)?;
     // setns(2) fails for a process that shares its file system attributes with others.

@@ -75,7 +75,7 @@ fn syscall_error(syscall_name: &'static str) -> impl FnOnce(io::Error) -> Kernel
 pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: LaunchInputs) -> Result<Launched> {
     let LaunchInputs { streams, copies: cloned_mounts } = inputs;
     let host_handles = HostHandles::open(bundle, cloned_mounts)?;
-    let (channel, far_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
+    let (channel, child_end) = status::create_status_channel().map_err(syscall_error("socketpair"))?;
     // Processes in a joined namespace must not be able to inspect or trace the processes that are entering it (CVE-2016-9962).
     nix::sys::prctl::set_dumpable(false).map_err(|error| syscall_error("prctl (dumpable)")(error.into()))?;
     let child_pid = match sys::fork().map_err(syscall_error("fork"))? {
@@ -83,15 +83,15 @@ pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: L
             // Close the parent's end, so that the init process can see EOF on the channel.
             drop(channel);
             let child_result = pre_exec::set_standard_streams(streams)
-                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &host_handles, &barrier, &far_end));
+                .and_then(|()| enter::enter_namespaces_and_fork_init(bundle, &host_handles, &barrier, &child_end));
             if let Err(error) = child_result {
-                send_message(far_end.as_fd(), &Message::Failed(error), None);
+                send_message(child_end.as_fd(), &Message::Failed(error), None);
             }
             sys::exit_now(1)
         }
         Fork::Parent(pid) => pid,
     };
-    drop((far_end, host_handles, barrier, streams));
+    drop((child_end, host_handles, barrier, streams));
     let mut setup_report = Report::default();
     let setup_result = supervise_setup(bundle, child_pid, &channel, &mut setup_report);
     let init_identity = setup_report.pid.and_then(|pid| Some((pid, start_time(pid)?)));

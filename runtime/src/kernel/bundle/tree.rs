@@ -377,8 +377,8 @@ fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
     Ok(chdir("/")?)
 }
 
-/// For hosts where `pivot_root` is impossible. The old root stays mounted underneath, so its `/proc` and `/sys` are
-/// removed first: they would let a user namespace mount new ones.
+/// Moves the rootfs onto `/` and calls `chroot`, for hosts where `pivot_root` is impossible. The old root stays mounted underneath, so its
+/// `/proc` and `/sys` are removed first: they would let a user namespace mount new ones.
 fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
     let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo")?;
     for line in mountinfo.lines() {

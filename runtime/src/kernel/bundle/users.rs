@@ -56,8 +56,8 @@ fn format_id_map(ranges: &[Range]) -> String {
     ranges.iter().map(|[container_id, host_id, count]| format!("{container_id} {host_id} {count}\n")).collect()
 }
 
-/// Creates a namespace, named as in `/proc/PID/ns`, in a child that exits once it is opened. `id_maps`, if given, are the
-/// mappings of the user namespace that the child also creates.
+/// Creates a namespace in a child process and returns a descriptor for it; the child is then killed. `name` is the namespace's name in
+/// `/proc/PID/ns`. `id_maps`, if given, are the mappings of the user namespace that the child also creates.
 ///
 /// The forked child only makes system calls, so the caller may be multi-threaded.
 pub(crate) fn create_namespace_in_child(
@@ -65,20 +65,20 @@ pub(crate) fn create_namespace_in_child(
     id_maps: Option<&IdMaps>,
     unshare_namespace: impl FnOnce() -> nix::Result<()>,
 ) -> io::Result<OwnedFd> {
-    let (channel, far_end) = status::create_status_channel()?;
+    let (channel, child_end) = status::create_status_channel()?;
     let pid = match sys::fork()? {
         Fork::Child => {
             drop(channel);
-            if unshare_namespace().is_ok() && write(&far_end, b"1").is_ok() {
+            if unshare_namespace().is_ok() && write(&child_end, b"1").is_ok() {
                 // Block until the parent closes its end of the channel; no data is ever sent. This keeps the child, and with it the new
-                // user namespace, alive while the parent needs it.
-                wait_for_byte(far_end.as_fd()).ok();
+                // namespace, alive until the parent has opened the namespace.
+                wait_for_byte(child_end.as_fd()).ok();
             }
             sys::exit_now(0)
         }
         Fork::Parent(pid) => pid,
     };
-    drop(far_end);
+    drop(child_end);
     let open_result = wait_for_byte(channel.as_fd()).and_then(|()| {
         id_maps.map_or(Ok(()), |id_maps| id_maps.write_for_process(pid))?;
         let path = format!("/proc/{pid}/ns/{name}");

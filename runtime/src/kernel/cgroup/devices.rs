@@ -46,9 +46,9 @@ impl Rule {
             Some("c") => 'c',
             _ => return Err(format_error()),
         };
-        let parse_number = |text: &str| match text {
+        let number = |text: &str| match text {
             "*" => Ok(None),
-            parse_number => parse_number.parse().map(Some).map_err(|_| format_error()),
+            number => number.parse().map(Some).map_err(|_| format_error()),
         };
         let (major, minor) = fields.next().and_then(|field| field.split_once(':')).ok_or_else(format_error)?;
         let access = fields.next().ok_or_else(format_error)?.to_owned();
@@ -56,10 +56,10 @@ impl Rule {
         if !is_valid_access || fields.next().is_some() {
             return Err(format_error());
         }
-        Ok(Self { allow: true, kind: device_type, major: parse_number(major)?, minor: parse_number(minor)?, access })
+        Ok(Self { allow: true, kind: device_type, major: number(major)?, minor: number(minor)?, access })
     }
 
-    /// Whether this rule matches every device that the other one does.
+    /// Whether this rule matches every device that `other` matches.
     fn covers(&self, other: &Self) -> bool {
         let covers_number =
             |device_number: Option<u32>, other: Option<u32>| device_number.is_none() || device_number == other;

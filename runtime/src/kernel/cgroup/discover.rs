@@ -147,23 +147,24 @@ fn rootless_hierarchies(hierarchies: Vec<Hierarchy>, read_membership: impl Fn() 
     }
 }
 
-/// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. Its root is the
-/// topmost writable cgroup above this process's `proc_self_cgroup`: processes cannot be moved through cgroups of other users.
+/// The subtree delegated to a rootless user (systemd's `Delegate=`), if v2 is the only hierarchy. `membership` is the content of
+/// `/proc/self/cgroup`. The subtree's root is the topmost cgroup that is reached from this process's cgroup through writable ones only,
+/// because processes cannot be moved through cgroups of other users.
 fn find_delegated_subtree(
     mut hierarchies: Vec<Hierarchy>,
-    proc_self_cgroup: &str,
+    membership: &str,
     is_writable: impl Fn(&Path) -> bool,
 ) -> Vec<Hierarchy> {
-    let proc_self_cgroup = proc_self_cgroup
+    let membership = membership
         .lines()
         .find_map(|line| line.strip_prefix("0::/"))
-        .filter(|proc_self_cgroup| !proc_self_cgroup.contains(".."));
-    let ([Hierarchy { unified: true, base, .. }], Some(proc_self_cgroup)) =
-        (hierarchies.as_mut_slice(), proc_self_cgroup)
+        .filter(|membership| !membership.contains(".."));
+    let ([Hierarchy { unified: true, base, .. }], Some(membership)) =
+        (hierarchies.as_mut_slice(), membership)
     else {
         return Vec::new();
     };
-    let current_cgroup = base.join(proc_self_cgroup);
+    let current_cgroup = base.join(membership);
     let ancestors = current_cgroup.ancestors().take_while(|path| path.starts_with(&*base));
     let Some(delegated_root) = ancestors.take_while(|path| is_writable(&path.join("cgroup.procs"))).last() else {
         return Vec::new();

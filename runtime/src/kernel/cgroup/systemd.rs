@@ -259,13 +259,13 @@ fn connect_to_systemd() -> Result<Bus, Failure> {
 
 impl ScopePlaceholder {
     fn new() -> io::Result<Self> {
-        let (channel, far_end) = status::create_status_channel()?;
+        let (channel, child_end) = status::create_status_channel()?;
         match sys::fork()? {
             Fork::Child => {
                 // Close the caller's descriptors, above all its locks, so that nothing waits on them. The channel
                 // closes when the caller exits.
-                if sys::close_all_but(&[far_end.as_fd()]).is_ok() {
-                    status::wait_for_byte(far_end.as_fd()).ok();
+                if sys::close_all_but(&[child_end.as_fd()]).is_ok() {
+                    status::wait_for_byte(child_end.as_fd()).ok();
                 }
                 sys::exit_now(0)
             }
@@ -319,20 +319,20 @@ fn quota_per_second(quota: i64, period: u64) -> u64 {
 /// Converts device rules to unit properties. In cgroup v1, systemd manages devices and would otherwise allow denied ones again. In v2 a BPF
 /// program enforces the rules, and it lives as long as the cgroup.
 pub(crate) fn device_rules_to_unit_properties(version: u8, rules: &[Rule]) -> Vec<Property> {
-    let last_of_all = rules.iter().rposition(|rule| rule.kind == 'a');
-    if version != 1 || last_of_all.is_some_and(|wildcard_rule_index| rules[wildcard_rule_index].allow) {
+    let last_wildcard_index = rules.iter().rposition(|rule| rule.kind == 'a');
+    if version != 1 || last_wildcard_index.is_some_and(|wildcard_rule_index| rules[wildcard_rule_index].allow) {
         return Vec::new();
     }
     let proc_devices = fs::read_to_string("/proc/devices").unwrap_or_default();
-    let effective_rules = &rules[last_of_all.map_or(0, |wildcard_rule_index| wildcard_rule_index + 1)..];
+    let effective_rules = &rules[last_wildcard_index.map_or(0, |wildcard_rule_index| wildcard_rule_index + 1)..];
     let allow_rules = effective_rules.iter().filter(|rule| rule.allow);
     let devices =
         allow_rules.filter_map(|rule| Some((device_specifier(rule, &proc_devices)?, rule.access.clone()))).collect();
     vec![("DevicePolicy", Value::Text("strict".to_owned())), ("DeviceAllow", Value::Devices(devices))]
 }
 
-/// The systemd specifier for a rule's devices: one device by number, all of a driver by its name in the kernel's
-/// `proc_devices`, or all. Other rules cannot be expressed.
+/// The systemd specifier for a rule's devices: one device by number, all devices of a driver by its name, or all devices of a type. Other
+/// rules cannot be expressed. `proc_devices` is the content of `/proc/devices`, which has the drivers' names.
 fn device_specifier(rule: &Rule, proc_devices: &str) -> Option<String> {
     let (device_type, heading) =
         if rule.kind == 'b' { ("block", "Block devices:") } else { ("char", "Character devices:") };

@@ -76,9 +76,8 @@ pub fn load_default() -> std::io::Result<()> {
     fs::write(Path::new(DIRECTORY).join(".replace"), COMPILED_DEFAULT_PROFILE)
 }
 
-/// Checks the kernel's list of profiles, each `NAME (MODE)`. If the list is unavailable, the exec will report a missing
-/// profile.
+/// Whether the kernel's list of profiles, each `NAME (MODE)`, has this name. Returns false if the list cannot be read.
 fn is_profile_loaded(name: &str) -> bool {
-    let profile_text = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
-    profile_text.lines().any(|line| line.rsplit_once(" (").is_some_and(|(profile_text, _)| profile_text == name))
+    let loaded = fs::read_to_string(Path::new(DIRECTORY).join("profiles")).unwrap_or_default();
+    loaded.lines().any(|line| line.rsplit_once(" (").is_some_and(|(loaded, _)| loaded == name))
 }

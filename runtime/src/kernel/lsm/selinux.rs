@@ -257,7 +257,7 @@ pub(crate) fn relabel_unless_labelled(path: &Path, label: &str) -> io::Result<()
     if has_label(&fs::canonicalize(path)?, label)? { Ok(()) } else { relabel_recursively(path, label) }
 }
 
-/// Labels only the directory: files created in it inherit its type.
+/// Labels one file or directory, without recursing. Files created later in a directory inherit its type.
 pub(crate) fn set_file_label(path: &Path, label: &str) -> io::Result<()> {
     if has_label(path, label)? { Ok(()) } else { xattr::set(path, ATTRIBUTE, label.as_bytes()) }
 }
