@@ -62,10 +62,8 @@ fn generate_schema_tables(
                             |pool: &DescriptorPool| pool.get_enum_by_name(enum_values.full_name())?.get_value(number);
                         earlier_pools.iter().position(|pool| find_value(pool).is_some()).unwrap_or(earlier_pools.len())
                     };
-                    let enum_values: Vec<_> = enum_values
-                        .values()
-                        .map(|value| (value.number(), first_release(value.number())))
-                        .collect();
+                    let enum_values: Vec<_> =
+                        enum_values.values().map(|value| (value.number(), first_release(value.number()))).collect();
                     format!("Kind::Enum(&{enum_values:?})")
                 }
                 _ => "Kind::Value".to_owned(),

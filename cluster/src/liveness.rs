@@ -149,10 +149,8 @@ impl Liveness {
         for loop_state in lock(&self.0.loops).values() {
             let active_waits = lock(&loop_state.waits);
             // Load the polling flag before the timestamp, so that a poll that has just started does not get the previous poll's time.
-            let (is_polling, since_ms) =
-                (loop_state.is_being_polled.load(SeqCst), loop_state.polled_ms.load(SeqCst));
-            let loop_wait =
-                Wait { subject: if is_polling { BLOCKED } else { IDLE }, since_ms, must_end: is_polling };
+            let (is_polling, since_ms) = (loop_state.is_being_polled.load(SeqCst), loop_state.polled_ms.load(SeqCst));
+            let loop_wait = Wait { subject: if is_polling { BLOCKED } else { IDLE }, since_ms, must_end: is_polling };
             for tracked_wait in
                 active_waits.values().chain((is_polling || active_waits.is_empty()).then_some(&loop_wait))
             {

@@ -196,12 +196,7 @@ async fn run_server(
     drop(listeners);
     server.stopping.cancel();
     // Connections that do not finish in time are dropped with the runtime.
-    tokio::time::timeout(
-        SHUTDOWN_GRACE,
-        activity.wait_for(|activity| activity.active == 0),
-    )
-    .await
-    .ok();
+    tokio::time::timeout(SHUTDOWN_GRACE, activity.wait_for(|activity| activity.active == 0)).await.ok();
     Ok(())
 }
 

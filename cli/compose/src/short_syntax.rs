@@ -61,10 +61,9 @@ fn pair_host_and_container_ports(
     target: &str,
     invalid_error: impl Fn(&str) -> Error,
 ) -> Result<Vec<(String, String)>> {
-    let (target_first, target_last) =
-        parse_range(target).filter(|(target_first, _)| *target_first > 0).ok_or_else(|| {
-            invalid_error(&format!("{target:?} is neither a port of the container nor a range of them"))
-        })?;
+    let (target_first, target_last) = parse_range(target)
+        .filter(|(target_first, _)| *target_first > 0)
+        .ok_or_else(|| invalid_error(&format!("{target:?} is neither a port of the container nor a range of them")))?;
     let host_range = match published_port {
         "" => None,
         host_range => Some(
@@ -79,9 +78,7 @@ fn pair_host_and_container_ports(
     }
     let pair_for_target = |target: u16| {
         let published_port = match host_range {
-            Some((host_first, _)) if target_first != target_last => {
-                (host_first + (target - target_first)).to_string()
-            }
+            Some((host_first, _)) if target_first != target_last => (host_first + (target - target_first)).to_string(),
             _ => published_port.to_owned(),
         };
         (published_port, target.to_string())

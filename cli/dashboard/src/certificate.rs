@@ -59,8 +59,7 @@ impl Certificate {
         let certified_key = rcgen::generate_simple_self_signed(subject_names)
             .map_err(|source| CertificateError::Make(name_list, source))?;
         let fingerprint = digest(&SHA256, certified_key.cert.der());
-        let fingerprint: Vec<String> =
-            fingerprint.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
+        let fingerprint: Vec<String> = fingerprint.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
         let identity = Identity {
             origin: "the dashboard's own certificate".into(),
             certificate: certified_key.cert.pem().into_bytes(),

@@ -48,9 +48,8 @@ fn print_usage_of_all_nodes(node: &Node, verbose: bool, format: Option<&str>) ->
                 node_usages.iter().map(|(hostname, usage)| (hostname.as_str(), usage.totals)).collect();
             // Omit the totals with `--format`, or a script that adds up the rows would count everything twice.
             if format.is_none() {
-                let cluster_totals = std::array::from_fn(|kind| {
-                    node_usages.iter().map(|(_, usage)| usage.totals[kind]).sum()
-                });
+                let cluster_totals =
+                    std::array::from_fn(|kind| node_usages.iter().map(|(_, usage)| usage.totals[kind]).sum());
                 totals.push(("(total)", cluster_totals));
             }
             let rows = totals.into_iter().flat_map(|(hostname, totals)| {

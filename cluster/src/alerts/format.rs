@@ -67,15 +67,13 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
         AlertFormat::Slack => {
             let text = format!("{title}\n\n{}", text(SLACK_BYTES_MAX, escape_for_slack));
             // Without `link_names`, Slack finds mentions only between angle brackets.
-            let body = json!({ "text": text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
+            let body =
+                json!({ "text": text, "mrkdwn": false, "parse": "none", "unfurl_links": false, "unfurl_media": false });
             post_json(url, body)
         }
         AlertFormat::Discord => {
             // Markdown cannot be turned off, and a backtick cannot be escaped in a code block.
-            let content = format!(
-                "```\n{title}\n\n{}\n```",
-                text(DISCORD_BYTES_MAX, |text| text.replace('`', "'"))
-            );
+            let content = format!("```\n{title}\n\n{}\n```", text(DISCORD_BYTES_MAX, |text| text.replace('`', "'")));
             let body =
                 json!({ "content": content, "allowed_mentions": { "parse": [] }, "flags": DISCORD_SUPPRESS_EMBEDS });
             post_json(&with_wait(url), body)

@@ -288,16 +288,13 @@ impl AddressSpace {
         }
         for service in view.services_in_group(&ServiceGroup::AddressedOn(network.id.clone())) {
             let allocation = service.virtual_ips().iter().filter(|vip| vip.network_id == network.id);
-            allocation
-                .for_each(|vip| address_space.record_address_use(&vip.address, service.meta.created_at_ns, true));
+            allocation.for_each(|vip| address_space.record_address_use(&vip.address, service.meta.created_at_ns, true));
         }
         for task in view.tasks_of_network(&network.id) {
             // A terminated task holds its IP address only until its replacement is created. It is still recorded after that, to determine
             // which address was allocated most recently.
             let holds_address = task.state() <= TaskState::Running || task.is_desired_to_run() && !task.has_completed();
-            for allocation in
-                task.networks.iter().filter(|allocation| allocation.network_id == network.id)
-            {
+            for allocation in task.networks.iter().filter(|allocation| allocation.network_id == network.id) {
                 address_space.record_address_use(&allocation.address, task.meta.created_at_ns, holds_address);
                 address_space.unplaced += usize::from(is_task_awaiting_node(task));
             }

@@ -21,13 +21,10 @@ pub fn select_for_removal(
 ) -> Result<Vec<CatalogEntry>, Error> {
     let (snapshot_sets, mut selected_snapshots) = (Sets::new(entries), Vec::new());
     for snapshot_id in &removal.ids {
-        let matching_entries = entries
-            .iter()
-            .filter(|entry| snapshot_id.len() >= ID_CHARS_MIN && entry.id.starts_with(snapshot_id));
+        let matching_entries =
+            entries.iter().filter(|entry| snapshot_id.len() >= ID_CHARS_MIN && entry.id.starts_with(snapshot_id));
         let entry = matching_entries.exactly_one().map_err(|_| {
-            Error::not_found(format!(
-                "{snapshot_id:?} is not the ID of exactly one snapshot: see `skep backup ls`"
-            ))
+            Error::not_found(format!("{snapshot_id:?} is not the ID of exactly one snapshot: see `skep backup ls`"))
         })?;
         selected_snapshots.extend(snapshot_sets.entries(&Snapshot::parse(entry)));
     }

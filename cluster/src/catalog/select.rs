@@ -158,8 +158,7 @@ impl<'a> Selector<'a> {
         }));
         let mut positions = self.query.current.iter().flat_map(|current_data| &current_data.positions);
         if self.query.host.is_empty()
-            && positions
-                .any(|it| it.origin == origin_head.origin() && it.sequence > origin_head.sequence())
+            && positions.any(|it| it.origin == origin_head.origin() && it.sequence > origin_head.sequence())
         {
             self.notes.push("a newer backup of this data is no longer in the repository".to_owned());
         }
@@ -225,12 +224,8 @@ impl RestoreQuery<'_> {
         // Fail if a snapshot saved before the chosen one has a later timestamp. Ignore timestamps in the future, which are certainly wrong
         // and so prove nothing about the chosen snapshot.
         if let Some(chosen_snapshot) = earlier_snapshots.last()
-            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns())).any(
-                |other| {
-                    is_clearly_later(other, date_of(chosen_snapshot))
-                        && !is_clearly_later(other, self.now_ns)
-                },
-            )
+            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns()))
+                .any(|other| is_clearly_later(other, date_of(chosen_snapshot)) && !is_clearly_later(other, self.now_ns))
         {
             return Err(self.wrong_date_error(chosen_snapshot, "but was saved after one with a later date"));
         }
@@ -239,9 +234,7 @@ impl RestoreQuery<'_> {
                 Err(self.wrong_date_error(next_snapshot, IN_THE_FUTURE))
             }
             Some(next_snapshot)
-                if later_snapshots
-                    .iter()
-                    .any(|other| is_clearly_later(date_of(next_snapshot), date_of(other))) =>
+                if later_snapshots.iter().any(|other| is_clearly_later(date_of(next_snapshot), date_of(other))) =>
             {
                 Err(self.wrong_date_error(next_snapshot, "but was saved before one with an earlier date"))
             }

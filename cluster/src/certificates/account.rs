@@ -145,10 +145,8 @@ pub(super) fn store_account(
         ..RouteAuthority::default()
     };
     let mut actions = vec![if authority.meta.is_some() { update(authority) } else { create(authority) }];
-    let bound_account = binding.map(|entry| BoundAccount {
-        account_url: account.url.clone(),
-        key_id: entry.key_id.clone(),
-    });
+    let bound_account =
+        binding.map(|entry| BoundAccount { account_url: account.url.clone(), key_id: entry.key_id.clone() });
     actions.extend(bound_account.map(|entry| view.put_record(directory, entry)));
     actions
 }

@@ -91,8 +91,7 @@ impl KeyRotation {
         let (directory, external_account_binding) =
             (&old_account.server.directory, configured_binding(view).map_err(registration_error)?);
         let stored_email = view.route_authorities().get(directory).map(|entry| entry.email.clone());
-        let email =
-            AcmeSettings::from_view(view).map(|entry| entry.email).or(stored_email).unwrap_or_default();
+        let email = AcmeSettings::from_view(view).map(|entry| entry.email).or(stored_email).unwrap_or_default();
         let register_result =
             self.driver.register(&old_account.server, &email, external_account_binding.as_ref()).await;
         let new_account = register_result.map_err(|error| {

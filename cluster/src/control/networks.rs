@@ -38,9 +38,7 @@ impl ControlService {
             )
             .into_iter();
             let overlapping_subnet = occupied.find(|(occupied, _)| {
-                requested
-                    .iter()
-                    .any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
+                requested.iter().any(|(requested, _)| subnet::subnets_overlap(occupied, requested))
             });
             let conflict_message =
                 overlapping_subnet.map(|(subnet, name)| format!("subnet {subnet} is in use by network {name}"));

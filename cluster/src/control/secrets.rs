@@ -103,10 +103,8 @@ pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::St
 /// Converts a secret or config to its API form, either without data or with only the current version's data.
 fn to_redacted_proto(secret_or_config: &Blob, with_data: bool) -> api::Blob {
     let mut secret_or_config = secret_or_config.clone();
-    for version in secret_or_config
-        .versions
-        .iter_mut()
-        .filter(|version| !with_data || version.number != secret_or_config.version)
+    for version in
+        secret_or_config.versions.iter_mut().filter(|version| !with_data || version.number != secret_or_config.version)
     {
         version.data = Bytes::new();
     }
@@ -127,9 +125,9 @@ pub(super) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -
         [] => check_not_needed(view, &format!("{kind} '{name}'"), |spec| {
             blob_references(&spec.task.container).any(|(_, reference)| reference.blob_id == *secret_or_config.id)
         }),
-        [service_name] => {
-            Err(Error::in_use(format!("{kind} '{name}' is in use by the following service: {service_name}: {removal_hint}")))
-        }
+        [service_name] => Err(Error::in_use(format!(
+            "{kind} '{name}' is in use by the following service: {service_name}: {removal_hint}"
+        ))),
         service_names => Err(Error::in_use(format!(
             "{kind} '{name}' is in use by the following services: {}: {removal_hint}",
             service_names.join(", ")

@@ -90,15 +90,13 @@ impl SentAssignments {
     fn diff_node_assignments(&mut self, mut desired_assignments: Assignments) -> Vec<Change> {
         self.defer_excess_secrets(&mut desired_assignments);
         let (mut changes, mut upserts) = (Vec::new(), Vec::new());
-        for sent_and_desired in self
-            .node_assignments
-            .iter()
-            .merge_join_by(&desired_assignments, |(sent, _), (key, _)| sent.cmp(key))
+        for sent_and_desired in
+            self.node_assignments.iter().merge_join_by(&desired_assignments, |(sent, _), (key, _)| sent.cmp(key))
         {
             match sent_and_desired {
                 EitherOrBoth::Left((key, _)) => changes.push(Change::Remove(key.clone())),
-                EitherOrBoth::Both((_, sent), (_, desired_assignment))
-                    if sent.has_same_content(desired_assignment) => {}
+                EitherOrBoth::Both((_, sent), (_, desired_assignment)) if sent.has_same_content(desired_assignment) => {
+                }
                 EitherOrBoth::Both(_, (_, desired_assignment)) | EitherOrBoth::Right((_, desired_assignment)) => {
                     upserts.push(Change::Put(desired_assignment.clone()));
                 }

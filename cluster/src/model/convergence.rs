@@ -51,7 +51,10 @@ impl<'a> ServiceTasks<'a> {
             let has_lost_node = !task.node_id.is_empty() && !node.is_some_and(keeps_task) && !keeps_slot();
             let is_skipped_by_update =
                 runs_until_replaced && node.is_some_and(|node| service.update_skips_slot(&task.task_slot(), node));
-            if has_lost_node || task.desired_state == TaskState::Remove || is_dirty(service, task, node) && !is_skipped_by_update {
+            if has_lost_node
+                || task.desired_state == TaskState::Remove
+                || is_dirty(service, task, node) && !is_skipped_by_update
+            {
                 continue;
             }
             if newest_by_slot.get(&task.task_slot()).is_none_or(|slot_task| rank_task(slot_task) <= rank_task(task)) {

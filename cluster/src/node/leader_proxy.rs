@@ -230,7 +230,8 @@ impl Inner {
         let message = self.read_body(body, REQUEST_BYTES_MAX).await?;
         let deadline = self.clock.instant() + self.timing.leader_wait_timeout();
         if !call.passed_on {
-            let request_id = HeaderValue::try_from(self.rng.id()).map_err(|error| Status::internal(error.to_string()))?;
+            let request_id =
+                HeaderValue::try_from(self.rng.id()).map_err(|error| Status::internal(error.to_string()))?;
             parts.headers.insert(REQUEST_METADATA, request_id);
         }
         // Once a leader may have applied the request, no later error may claim that nothing was changed.

@@ -71,7 +71,8 @@ fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec
         (0..slots.len()).partition(|&index| slots[index].has_running_task());
     let node_id_of = |index: usize| slots[index].current_task().map_or("", |task| task.node_id.as_str());
     if view.uses_binpack_placement(&service.spec.task) {
-        let mut task_counts: BTreeMap<&str, usize> = running_indexes.iter().map(|&index| (node_id_of(index), 0)).collect();
+        let mut task_counts: BTreeMap<&str, usize> =
+            running_indexes.iter().map(|&index| (node_id_of(index), 0)).collect();
         task_counts
             .iter_mut()
             .for_each(|(node, count)| *count = view.tasks_of_node(node).filter(|t| t.is_desired_to_run()).count());

@@ -79,7 +79,8 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
         None if task.state() == TaskState::Orphaned => (task.applied_at_ns(), task.node_id.as_str()),
         None => (context.now_ns, task.node_id.as_str()),
     };
-    let self_fence_wait_ns = nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
+    let self_fence_wait_ns =
+        nanoseconds(context.timing.self_fence_deadline()).saturating_add(task.spec.stop_grace_period_ns());
     let until_ns = since_ns.max(context.leader_since_ns).saturating_add(self_fence_wait_ns);
     let reason = format!("waits until node {name} has surely stopped the task before it");
     (until_ns > context.now_ns).then_some(Occupant { until_ns, reason })

@@ -88,7 +88,8 @@ impl Pass<'_> {
     /// Checks the convergence of a service whose new spec has already been applied, and updates its `ReleaseStage` accordingly.
     fn judge(&mut self, service_index: usize) {
         let release_stage = self.entry(service_index).stage();
-        let is_spec_applied = matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
+        let is_spec_applied =
+            matches!(release_stage, ReleaseStage::Applied | ReleaseStage::Canary | ReleaseStage::Done);
         if !is_spec_applied || release_stage == ReleaseStage::Done && self.service(service_index).is_none() {
             return;
         }

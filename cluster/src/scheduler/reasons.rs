@@ -66,10 +66,8 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
         }
         RejectReason::Device => {
             let missing_summary = count_by_frequency(nodes.iter().flat_map(|info| filter.missing_devices(info)));
-            let missing_summary = missing_summary
-                .into_iter()
-                .take(LISTED_MAX)
-                .map(|(label, count)| format!("{label} on {count}"));
+            let missing_summary =
+                missing_summary.into_iter().take(LISTED_MAX).map(|(label, count)| format!("{label} on {count}"));
             format!("devices missing on {node_count} ({})", missing_summary.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {

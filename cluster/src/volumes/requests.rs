@@ -195,9 +195,8 @@ fn plan_backup(
             }
         }
     }
-    let service = inherited
-        .map(|(service, _)| *service)
-        .or(view.recorded_users(copy).first().map(|service_slot| service_slot.0));
+    let service =
+        inherited.map(|(service, _)| *service).or(view.recorded_users(copy).first().map(|service_slot| service_slot.0));
     VolumeOperation {
         series: copy.series(),
         snapshot_volume: copy.name.clone(),

@@ -89,9 +89,9 @@ pub(super) fn record_returned_copy(
 ) -> Option<Vec<StoreAction>> {
     let node = view.node(node_id).filter(|_| view.tracks_data() && view.volume_copy(name, node_id).is_none())?;
     let is_newer = |copy: &VolumeCopy| {
-        view.data_identity(copy).is_some_and(|stored| {
-            stored.id == probed_identity.id && stored.generation > probed_identity.generation
-        }) && view.data_problem(copy).is_none()
+        view.data_identity(copy)
+            .is_some_and(|stored| stored.id == probed_identity.id && stored.generation > probed_identity.generation)
+            && view.data_problem(copy).is_none()
             && !copy.is_unconfirmed
             && view.find_rejoined_node(&copy.node_id).is_none()
     };

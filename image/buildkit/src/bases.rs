@@ -56,9 +56,8 @@ fn expand_variables(token: &str, variables: &BTreeMap<String, String>) -> Option
         let (name, default_value, remainder) = match after_dollar.strip_prefix('{') {
             Some(expression) => {
                 let (expression, remainder) = expression.split_once('}')?;
-                let (name, default_value) = expression
-                    .split_once(":-")
-                    .map_or((expression, None), |(name, text)| (name, Some(text)));
+                let (name, default_value) =
+                    expression.split_once(":-").map_or((expression, None), |(name, text)| (name, Some(text)));
                 (name, default_value, remainder)
             }
             None => {

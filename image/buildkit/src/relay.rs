@@ -225,7 +225,10 @@ impl SessionProxy {
             return None;
         }
         // BuildKit before 0.13 supports a single exporter and sends no exporter ID.
-        let exporter_index = request.headers().get(EXPORTER_ID_HEADER).and_then(|exporter_index| exporter_index.to_str().ok()?.parse().ok());
+        let exporter_index = request
+            .headers()
+            .get(EXPORTER_ID_HEADER)
+            .and_then(|exporter_index| exporter_index.to_str().ok()?.parse().ok());
         let pending_exports = self.pending_exports.lock().unwrap_or_else(PoisonError::into_inner);
         pending_exports.get(&(self.session.clone(), exporter_index.unwrap_or_default()))?.upgrade()
     }

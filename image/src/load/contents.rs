@@ -115,14 +115,10 @@ impl ArchiveReader<'_> {
         }
         data.read_to_end(&mut bytes).map_err(LoadError::Read)?;
         contents.account_for_memory(bytes.len())?;
-        Ok(
-            match verify_named_digest(&file.name, |claimed_digest| {
-                claimed_digest.digest_with_same_algorithm(&bytes)
-            }) {
-                Ok(()) => ArchiveEntry::Document(bytes),
-                Err(error) => ArchiveEntry::Refused(error),
-            },
-        )
+        Ok(match verify_named_digest(&file.name, |claimed_digest| claimed_digest.digest_with_same_algorithm(&bytes)) {
+            Ok(()) => ArchiveEntry::Document(bytes),
+            Err(error) => ArchiveEntry::Refused(error),
+        })
     }
 
     /// Finds a stored layer by blob digest, which for an uncompressed layer equals its diff ID.

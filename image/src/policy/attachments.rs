@@ -41,10 +41,8 @@ impl AttachmentConfig {
     /// Whether sigstore attachments are enabled for an image, given its source location and tag or digest.
     pub(crate) fn uses_sigstore_attachments(&self, repository: &str, suffix: &str) -> bool {
         let policy_scopes = policy_scopes_for_image(repository, suffix);
-        let setting = self
-            .directories
-            .iter()
-            .find_map(|setting| policy_scopes.iter().find_map(|scope| setting.get(scope)));
+        let setting =
+            self.directories.iter().find_map(|setting| policy_scopes.iter().find_map(|scope| setting.get(scope)));
         setting.copied().unwrap_or(false)
     }
 }

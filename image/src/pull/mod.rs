@@ -140,7 +140,9 @@ pub async fn pull(
     }
     let (roots, record) = (metadata.gc_roots(), metadata.to_image_record());
     let work_dir = run_blocking_or_unwind(move || {
-        task_store.create_work_dir().and_then(|work_dir| task_store.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
+        task_store
+            .create_work_dir()
+            .and_then(|work_dir| task_store.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
     })
     .await?;
     let work_dir = Arc::new(work_dir);

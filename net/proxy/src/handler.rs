@@ -184,9 +184,7 @@ async fn serve_route<'a>(
     if *needs_https || (http_exchange.origin.scheme == Scheme::Http && !route.serves(Scheme::Http)) {
         // Redirect to HTTPS only if this host has a certificate or is going to get one. That is assumed for a request from a trusted load
         // balancer or CDN, which terminates TLS with its own certificates.
-        if http_exchange.origin.is_trusted
-            || http_exchange.connection.state.tables().may_serve_https(&call.host.name)
-        {
+        if http_exchange.origin.is_trusted || http_exchange.connection.state.tables().may_serve_https(&call.host.name) {
             return middleware::redirect_to_https(&call, None, true);
         }
         http_exchange.progress().error = Some("the host has no certificate, and none is being ordered".to_owned());

@@ -156,10 +156,7 @@ impl Router {
         }
         for path_variant in all_readings(lookup.path)? {
             for path in route.conditions.excluded_spellings(&path_variant) {
-                if !self
-                    .find(Lookup { path: &path, ..lookup })
-                    .is_some_and(|other_route| route.covers(other_route))
-                {
+                if !self.find(Lookup { path: &path, ..lookup }).is_some_and(|other_route| route.covers(other_route)) {
                     return Err(Refusal::BAD_PATH);
                 }
             }
@@ -220,9 +217,7 @@ impl Router {
     }
 
     fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
-        self.routes
-            .candidates(lookup.host, tombstone.path_prefix())
-            .any(|route| route.matcher == tombstone.matcher)
+        self.routes.candidates(lookup.host, tombstone.path_prefix()).any(|route| route.matcher == tombstone.matcher)
     }
 
     /// Prevents a plain HTTP route from bypassing the access restrictions and limits of an HTTPS route to the same backend, or from

@@ -185,8 +185,10 @@ impl Server {
             Scheme::Http => Box::new(ClientSocket::new(stream, &reset_on_abort)),
             Scheme::Https => {
                 let acceptor = self.tls.acceptor(|| Some(stream.local_addr().ok()?.ip().to_canonical()));
-                let stream =
-                    timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset_on_abort))).await.ok()?.ok()?;
+                let stream = timeout_at(deadline, acceptor.accept(ClientSocket::new(stream, &reset_on_abort)))
+                    .await
+                    .ok()?
+                    .ok()?;
                 // An ACME TLS-ALPN-01 challenge is answered by the TLS handshake alone, so no HTTP is served afterwards.
                 (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
             }

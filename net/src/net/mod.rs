@@ -616,8 +616,7 @@ impl Net {
         }
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed_state =
-            self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
+        let mut observed_state = self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
         desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
@@ -632,11 +631,7 @@ impl Net {
             // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
             // end.
             let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
-            ops.extend(shared.map(|(link, _)| Op::RaiseLink {
-                netns: sandbox_netns.clone(),
-                link,
-                up: false,
-            }));
+            ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
         }
         ops.extend(diff::diff(&observed_state, &desired_plan).into_iter().map(|op| match op {
             Op::RemoveLink { netns: netns_id, link } => Op::RaiseLink { netns: netns_id, link, up: false },

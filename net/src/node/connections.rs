@@ -77,9 +77,8 @@ impl StaleConnections {
     /// can run in the background, because stopping a task does not depend on it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let removed_backends = self.lost.as_mut().map(|lost| {
-            lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect()
-        });
+        let removed_backends =
+            self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
         let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
             (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed_namespaces = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
@@ -285,8 +284,7 @@ fn flush_lost_backend_connections(
     };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
         let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            lost
-                .iter()
+            lost.iter()
                 .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
                 .map(|lost| lost.address)
                 .collect()
@@ -294,9 +292,7 @@ fn flush_lost_backend_connections(
         let lost = lost.map(addresses_on_network);
         let source_filter = match &lost {
             Some(lost) if lost.is_empty() => continue,
-            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => {
-                lost.first().copied()
-            }
+            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
             _ => None,
         };
         let is_serving = |backend| {

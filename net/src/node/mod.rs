@@ -429,10 +429,8 @@ impl Net {
             .intent
             .endpoints_that_stop_serving(&record.intent)
             .filter(|lost| lost.service.is_some());
-        let balancers_losing_backends: BTreeSet<NetnsId> = lost
-            .filter_map(|lost| record.overlay_network(&lost.network))
-            .map(plan::balancer_namespace)
-            .collect();
+        let balancers_losing_backends: BTreeSet<NetnsId> =
+            lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
         let has_failed = |(netns, _): &(NetnsId, NetnsState)| previously_failed.contains(netns);
         let (retry_namespaces, cached_state): (BTreeMap<_, _>, BTreeMap<_, _>) =
             plan.namespaces.into_iter().partition(has_failed);

@@ -76,8 +76,8 @@ impl Net {
         let (mut underlay_mtu, is_local) = underlay_link_mtu(linux, intent.data_path_address)?;
         let mut tunnel_address = if is_local { intent.data_path_address } else { Ipv4Addr::UNSPECIFIED };
         // Do not recreate every tunnel when the address disappears briefly, for example during a lease renewal.
-        if let Some(previous) = previous_record
-            .filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
+        if let Some(previous) =
+            previous_record.filter(|previous| !is_local && previous.tunnel_address == intent.data_path_address)
         {
             (tunnel_address, underlay_mtu) = (previous.tunnel_address, previous.underlay_mtu);
         }

@@ -24,8 +24,7 @@ impl<'a> EndpointIndex<'a> {
     pub(crate) fn for_services_with_local_tasks(intent: &'a NodeIntent, network: &NetworkId) -> Self {
         let local =
             intent.endpoints.on_network(network).filter(|endpoint| endpoint.node_address == intent.data_path_address);
-        let local: BTreeSet<&ServiceId> =
-            local.filter_map(|endpoint| endpoint.service.as_ref()).collect();
+        let local: BTreeSet<&ServiceId> = local.filter_map(|endpoint| endpoint.service.as_ref()).collect();
         let tasks = local.iter().flat_map(|service| intent.endpoints.for_service(network, Some(service)));
         let services = local.iter().filter_map(|service| intent.service(network, service));
         Self::from_members(tasks.map(Arc::as_ref), services.map(Arc::as_ref))

@@ -67,10 +67,7 @@ pub(super) fn tasks_served_by_host(
     let local = services_with_local_tasks(state, endpoint_index, family).into_iter();
     // If a service has no tasks on other nodes, leave its local tasks in the load balancer. The load balancer then only receives
     // connections that the host sent to it before the last rule change, and those still need a backend.
-    local
-        .filter(|local| local.remote_tasks > 0)
-        .flat_map(|local| local.tasks.into_keys())
-        .collect()
+    local.filter(|local| local.remote_tasks > 0).flat_map(|local| local.tasks.into_keys()).collect()
 }
 
 /// Whether a service can use the fast path. Masquerading, client affinity, idle timeouts and least-connection balancing
@@ -148,10 +145,7 @@ pub(super) fn build_local_dnat_chains(
     let (mut maps, mut chains) =
         (vec![Map::new(LOCAL_PORTS_MAP, &[Key::Protocol, Key::Port], Data::Verdict)], Vec::new());
     let used_keys: BTreeSet<&Vec<u8>> = container_ports.elements.iter().map(|(key, _)| key).collect();
-    for (local, port) in local
-        .iter()
-        .flat_map(|local| local.service.ports.iter().map(move |port| (local, port)))
-    {
+    for (local, port) in local.iter().flat_map(|local| local.service.ports.iter().map(move |port| (local, port))) {
         let key = ruleset::port_key(port.protocol, port.published);
         if used_keys.contains(&key) {
             continue;

@@ -78,10 +78,7 @@ impl HeldPorts {
 
 /// Binds a socket without listening; `None` where no program could listen. `reuse_address` allows binding despite connections in
 /// `TIME_WAIT` (`SO_REUSEADDR`, socket(7)).
-pub(crate) fn bind_host_port(
-    (address, port, protocol): HostPort,
-    reuse_address: bool,
-) -> io::Result<Option<Socket>> {
+pub(crate) fn bind_host_port((address, port, protocol): HostPort, reuse_address: bool) -> io::Result<Option<Socket>> {
     let socket_type = match protocol {
         PortProtocol::Tcp => Type::STREAM,
         PortProtocol::Udp => Type::DGRAM,

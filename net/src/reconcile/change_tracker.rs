@@ -72,8 +72,7 @@ impl ChangeTracker {
             self.subscribe_to_netlink();
             return Scan { shares: all_namespaces, ..Scan::default() };
         };
-        let is_netns_unchanged =
-            |nsid| !changes.routing.contains(&Some(nsid)) && !changes.rules.contains(&Some(nsid));
+        let is_netns_unchanged = |nsid| !changes.routing.contains(&Some(nsid)) && !changes.rules.contains(&Some(nsid));
         let skipped_namespaces = all_namespaces.iter().filter(|(netns, tracked_entry)| {
             is_netns_unchanged(tracked_entry.0) && synced_namespaces.get(netns) == Some(tracked_entry)
         });

@@ -269,9 +269,7 @@ fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
         for (node, _) in remote_balancer_addresses(record, network) {
             *node_count.entry(node).or_default() += 1;
         }
-        for (node, node_count) in
-            node_count.into_iter().filter(|(_, node_count)| *node_count > 1)
-        {
+        for (node, node_count) in node_count.into_iter().filter(|(_, node_count)| *node_count > 1) {
             findings.push(Finding::new(
                 format!("{node_count} nodes have the address {node}"),
                 "give each node its own address, and rejoin it with --advertise-addr",

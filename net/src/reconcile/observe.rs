@@ -321,19 +321,13 @@ fn observe_routes(
     }
     for observed in observed {
         let Some(link) = links.iter().find(|link| link.index == observed.link) else { continue };
-        let route = Route {
-            destination: observed.destination,
-            gateway: observed.gateway,
-            link: link.name.clone(),
-        };
+        let route = Route { destination: observed.destination, gateway: observed.gateway, link: link.name.clone() };
         let is_managed = match netns_scope {
             NetnsScope::Whole => true,
             NetnsScope::Sandbox { .. } if observed.destination.prefix_len() == 0 => {
                 netns_state.links.contains_key(&link.name)
             }
-            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => {
-                planned().any(|planned| *planned == route)
-            }
+            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
         };
         if is_managed {
             netns_state.routes.insert(route);

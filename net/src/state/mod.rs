@@ -351,9 +351,8 @@ impl State {
     /// Addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv4Addr> {
         let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached = attached
-            .filter(|endpoint| endpoint.network == network.id)
-            .map(|endpoint| endpoint.address.addr());
+        let attached =
+            attached.filter(|endpoint| endpoint.network == network.id).map(|endpoint| endpoint.address.addr());
         let ingress_address = self.node.as_ref().and_then(|node| node.ingress_gateway_address);
         let ingress_address = ingress_address.filter(|_| network.name == names::GATEWAY_BRIDGE);
         attached.chain(network.gateway).chain(ingress_address).collect()
@@ -362,9 +361,8 @@ impl State {
     /// IPv6 addresses of a local network that are in use, the gateway's among them.
     pub(crate) fn used_ipv6_addresses(&self, network: &NetworkDefinition) -> BTreeSet<Ipv6Addr> {
         let attached = self.sandbox_records().flat_map(|record| &record.sandbox.endpoints);
-        let attached = attached
-            .filter(|endpoint| endpoint.network == network.id)
-            .filter_map(|endpoint| endpoint.ipv6.as_ref());
+        let attached =
+            attached.filter(|endpoint| endpoint.network == network.id).filter_map(|endpoint| endpoint.ipv6.as_ref());
         let mesh_address = self.mesh_ipv6_address().filter(|_| network.name == names::GATEWAY_BRIDGE);
         let gateway = network.ipv6.as_ref().and_then(|pool| pool.gateway);
         attached.map(|endpoint| endpoint.address.addr()).chain(gateway).chain(mesh_address).collect()

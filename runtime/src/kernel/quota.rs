@@ -48,12 +48,7 @@ impl Drop for Device {
 ///
 /// # Errors
 /// [`KernelError::NoQuotas`]: the file system does not enforce quotas.
-pub(crate) fn set_size_quota(
-    owner_id: &str,
-    base_dir: &Path,
-    directories: &[PathBuf],
-    limit_bytes: u64,
-) -> Result<()> {
+pub(crate) fn set_size_quota(owner_id: &str, base_dir: &Path, directories: &[PathBuf], limit_bytes: u64) -> Result<()> {
     let device = Device::for_directory(base_dir)
         .ok()
         .filter(|device| quota::is_project_quota_enforced(&device.path))

@@ -266,8 +266,7 @@ impl Containers {
             tracing::warn!(container.id = record.id, error = %DisplayChain(&error), "cannot remove the container's resctrl group");
         }
         remove_state_directory(directory)?;
-        let poststop_hooks =
-            record.specification.hooks().as_ref().and_then(|spec_hooks| spec_hooks.poststop().clone());
+        let poststop_hooks = record.specification.hooks().as_ref().and_then(|spec_hooks| spec_hooks.poststop().clone());
         for hook in poststop_hooks.into_iter().flatten() {
             let hook_result = hooks::run_hooks(
                 "poststop",

@@ -48,8 +48,10 @@ pub(super) fn build_pre_exec_plan(
     // so all its containers inherit the same state.
     pre_exec_plan.forgets_starter = false;
     pre_exec_plan.capabilities = Grant::Sets(capability_sets(process_spec, warnings)?);
-    pre_exec_plan.agent = context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
-    pre_exec_plan.filter_flags = context.filter.map_or(0, |filter| seccomp_filter_flags(filter, pre_exec_plan.agent.is_some()));
+    pre_exec_plan.agent =
+        context.filter.map(|filter| seccomp_notify_agent(filter, context.state)).transpose()?.flatten();
+    pre_exec_plan.filter_flags =
+        context.filter.map_or(0, |filter| seccomp_filter_flags(filter, pre_exec_plan.agent.is_some()));
     pre_exec_plan.more_files = context.more_files.to_vec();
     pre_exec_plan.attributes = process_attributes(process_spec)?;
     Ok(pre_exec_plan)

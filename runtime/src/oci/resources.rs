@@ -158,12 +158,7 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
         let Some((controller, _)) = file.split_once('.').filter(|_| !file.contains('/')) else {
             return Err(Error::Invalid(format!("invalid file {file:?} in linux.resources.unified")));
         };
-        requested_limits.settings.push(CgroupSetting::new(
-            controller,
-            ["", file],
-            value,
-            "linux.resources.unified",
-        ));
+        requested_limits.settings.push(CgroupSetting::new(controller, ["", file], value, "linux.resources.unified"));
     }
     Ok(requested_limits)
 }

@@ -158,8 +158,9 @@ impl Shim {
         let mut signals_to_send = BTreeSet::new();
         let rewrite_result =
             match self.phase.current_run().and_then(|container_run| container_run.memory_files.as_ref()) {
-                Some(files) => files
-                    .rewrite_changed_files(&contents, |index| signals_to_send.extend(signals.get(index).copied().flatten())),
+                Some(files) => files.rewrite_changed_files(&contents, |index| {
+                    signals_to_send.extend(signals.get(index).copied().flatten())
+                }),
                 None => Ok(()),
             };
         // Signal the container even if one in-memory file could not be written, because the other files have changed.

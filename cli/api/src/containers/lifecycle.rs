@@ -132,10 +132,9 @@ impl ResizeParams {
     pub(super) fn parse_terminal_size(&self) -> Result<(u16, u16)> {
         let parse_dimension = |name: &str, text: &str| {
             let invalid_size_error = |reason| Failure::bad_request(format!("invalid resize {name} {text:?}: {reason}"));
-            let parse_dimension: i128 = text.parse().map_err(|_| invalid_size_error("invalid syntax"))?;
-            let parse_dimension =
-                u32::try_from(parse_dimension).map_err(|_| invalid_size_error("value out of range"))?;
-            Ok::<_, Failure>(u16::try_from(parse_dimension).unwrap_or(u16::MAX))
+            let number: i128 = text.parse().map_err(|_| invalid_size_error("invalid syntax"))?;
+            let dimension = u32::try_from(number).map_err(|_| invalid_size_error("value out of range"))?;
+            Ok::<_, Failure>(u16::try_from(dimension).unwrap_or(u16::MAX))
         };
         Ok((parse_dimension("height", &self.h)?, parse_dimension("width", &self.w)?))
     }

@@ -38,7 +38,7 @@ pub(super) async fn stream_events(
     let events = node.engine.events(request).await?;
     let default_format = if version < Version(52) { JsonStreamFormat::JSON } else { JsonStreamFormat::LINES };
     let json_format = JsonStreamFormat::from_accept_header(&headers).unwrap_or(default_format);
-    let messages = events.try_filter_map(|events| future::ready(Ok(to_event_message(events))));
+    let messages = events.try_filter_map(|event| future::ready(Ok(to_event_message(event))));
     let messages = messages.map_ok(move |event| json_format.encode_record(&event)).inspect_err(|error| {
         tracing::warn!(%error, "a client's events end");
     });

@@ -39,8 +39,7 @@ fn is_installed(program: &str) -> bool {
 impl<'a> Builder<'a> {
     /// The image builders that may be used, in order of preference.
     fn candidates(skep: Option<&'a [OsString]>) -> Result<Vec<Self>> {
-        let skep =
-            skep.and_then(<[OsString]>::split_first).map(|(binary, flags)| Self::Skep(binary, flags));
+        let skep = skep.and_then(<[OsString]>::split_first).map(|(binary, flags)| Self::Skep(binary, flags));
         match (env::var(BUILDER_VARIABLE).unwrap_or_default().as_str(), skep) {
             ("skep", Some(skep)) => Ok(vec![skep]),
             ("skep", None) => bail!("the client-only build of skep has no image store: unset {BUILDER_VARIABLE}"),
@@ -48,9 +47,7 @@ impl<'a> Builder<'a> {
                 ensure!(is_installed("docker"), "images are built and read with docker, which is not on the PATH");
                 Ok(vec![Self::Docker])
             }
-            ("", Some(skep)) => {
-                Ok([skep].into_iter().chain(is_installed("docker").then_some(Self::Docker)).collect())
-            }
+            ("", Some(skep)) => Ok([skep].into_iter().chain(is_installed("docker").then_some(Self::Docker)).collect()),
             (invalid_name, _) => bail!("invalid {BUILDER_VARIABLE} {invalid_name:?}: must be skep or docker"),
         }
     }

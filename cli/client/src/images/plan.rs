@@ -62,14 +62,10 @@ pub(super) fn plan_builds<'a>(
         let flags = build_flags(project, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
         let is_same_build = |other: &PlannedBuild<'_>| {
-            other.flags == flags
-                && other.context == context
-                && other.inline_dockerfile == inline_dockerfile
+            other.flags == flags && other.context == context && other.inline_dockerfile == inline_dockerfile
         };
-        if let Some(other) = builds
-            .iter()
-            .filter(|other| !is_same_build(other))
-            .find_map(|other| other.names.get(&name))
+        if let Some(other) =
+            builds.iter().filter(|other| !is_same_build(other)).find_map(|other| other.names.get(&name))
         {
             return Err(build_error(format!(
                 "{name} is built differently for {}: use two image names",

@@ -365,12 +365,7 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         oom_kill_disable: Some(Some(limits.oom_kill_disable)),
         memory_swappiness: limits.memory_swappiness.map(Some),
         // A task without a PID limit reports none, even if it had a limit that was later removed.
-        pids_limit: Some(
-            limits
-                .pids
-                .filter(|limit| *limit > 0 || config.request.is_some())
-                .map(|limit| limit.max(0)),
-        ),
+        pids_limit: Some(limits.pids.filter(|limit| *limit > 0 || config.request.is_some()).map(|limit| limit.max(0))),
         ulimits: Some(Some(ulimits.collect())),
         ..block::to_docker_resources(&limits.block_devices)
     }

@@ -593,9 +593,13 @@ impl Planner<'_> {
             container.state.running
                 && containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)
         };
-        let running_container = self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
-        let (running_container, stop_command) = (containers::container_name(running_container), containers::docker_stop_command(running_container));
-        Some(format!("docker runs {running_container}, which uses volume {volume}: {stop_command}, then run this again"))
+        let running_container =
+            self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
+        let (running_container, stop_command) =
+            (containers::container_name(running_container), containers::docker_stop_command(running_container));
+        Some(format!(
+            "docker runs {running_container}, which uses volume {volume}: {stop_command}, then run this again"
+        ))
     }
 
     /// Whether a Docker container may have written to a volume after it was copied.

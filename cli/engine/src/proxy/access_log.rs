@@ -42,7 +42,8 @@ impl Engine {
 fn printable_tail(lines: &[u8], tail: Option<usize>) -> String {
     let last_lines = lines.split_inclusive(|byte| *byte == b'\n').rev().take(tail.unwrap_or(usize::MAX));
     let start_offset = lines.len() - last_lines.map(<[u8]>::len).sum::<usize>();
-    String::from_utf8_lossy(&lines[start_offset..]).replace(|character: char| character.is_control() && character != '\n', "\u{fffd}")
+    String::from_utf8_lossy(&lines[start_offset..])
+        .replace(|character: char| character.is_control() && character != '\n', "\u{fffd}")
 }
 
 #[cfg(test)]

@@ -423,9 +423,7 @@ impl Editor {
         change: &Change<String, (String, String)>,
     ) {
         let mut entries: Vec<(String, String)> = mem::take(spec_map).into_iter().collect();
-        self.remove_by_key(item_kind, &mut entries, &change.removed, |key, existing_entry| {
-            existing_entry.0 == key
-        });
+        self.remove_by_key(item_kind, &mut entries, &change.removed, |key, existing_entry| existing_entry.0 == key);
         spec_map.extend(entries.into_iter().chain(change.added.iter().cloned()));
     }
 

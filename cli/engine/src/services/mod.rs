@@ -544,9 +544,8 @@ fn require_previous_spec<'a>(service: &'a Service, name: &str) -> Result<&'a Ser
 /// Copies the registry credentials from another specification.
 fn copy_registry_auth(spec: &mut ServiceSpec, source: &ServiceSpec) {
     let source = source.task.as_ref().and_then(|task| task.container.as_ref());
-    let (auth, login) = source
-        .map(|source| (source.registry_auth.clone(), source.registry_login.clone()))
-        .unwrap_or_default();
+    let (auth, login) =
+        source.map(|source| (source.registry_auth.clone(), source.registry_login.clone())).unwrap_or_default();
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();
     (container.registry_auth, container.registry_login) = (auth, login);
 }

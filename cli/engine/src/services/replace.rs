@@ -212,17 +212,16 @@ fn keep_secret_and_config_versions(
 ) {
     for file in requested_files.iter_mut().flatten() {
         let is_same_reference = |current: &&docker::FileReference| {
-            (&current.secret_id, &current.config_id, &current.file)
-                == (&file.secret_id, &file.config_id, &file.file)
+            (&current.secret_id, &current.config_id, &current.file) == (&file.secret_id, &file.config_id, &file.file)
         };
         if let Some(current) = current.iter().flatten().find(is_same_reference) {
             keep!(file, current, content_version on_change);
         }
         // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
         let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
-        if let Some(current) = current.iter().flatten().find(|current| {
-            current.kind.is_some() && target_name(current) == target_name(file)
-        }) {
+        if let Some(current) =
+            current.iter().flatten().find(|current| current.kind.is_some() && target_name(current) == target_name(file))
+        {
             keep!(file, current, kind);
         }
     }

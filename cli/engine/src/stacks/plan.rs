@@ -206,11 +206,7 @@ impl Plan {
         let changed_objects =
             self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let existing_object_id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(existing)) = &step.request {
-                Some(existing.id.clone())
-            } else {
-                None
-            }
+            if let StepRequest::Blob(_, _, Some(existing)) = &step.request { Some(existing.id.clone()) } else { None }
         };
         let changed_objects: BTreeSet<String> = changed_objects.filter_map(existing_object_id).collect();
         let uses_changed_content = |service: &&Service| {

@@ -272,7 +272,9 @@ fn mode_and_replicas(service: &Service, spec: &ServiceSpec) -> (&'static str, Op
         (None, Some(service_spec::Mode::Global(_))) => ("global", None),
         (None, Some(service_spec::Mode::GlobalJob(_))) => ("global job", None),
         (None, Some(service_spec::Mode::ReplicatedJob(job))) => ("replicated job", Some(job.total_completions)),
-        (None, Some(service_spec::Mode::Replicated(mode))) => ("replicated", Some(autoscaled_replicas.unwrap_or(mode.replicas))),
+        (None, Some(service_spec::Mode::Replicated(mode))) => {
+            ("replicated", Some(autoscaled_replicas.unwrap_or(mode.replicas)))
+        }
         (None, None) => ("replicated", None),
     }
 }

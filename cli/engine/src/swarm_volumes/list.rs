@@ -61,10 +61,7 @@ impl Swarm {
     /// A filter is invalid, or the managers are unreachable.
     pub async fn list_all_volumes(&self, filters: &Filters) -> Result<SwarmVolumes> {
         let (identified, warnings) = self.list_identified_volumes(filters).await?;
-        Ok(SwarmVolumes {
-            volumes: identified.into_iter().map(|identified| identified.volume).collect(),
-            warnings,
-        })
+        Ok(SwarmVolumes { volumes: identified.into_iter().map(|identified| identified.volume).collect(), warnings })
     }
 
     /// The volumes of [`Self::list_all_volumes`] with their data IDs, and its warnings.

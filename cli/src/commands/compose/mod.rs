@@ -212,9 +212,7 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     let mut containers = list_containers()?;
     if args.stop {
         let to_stop: Vec<&Member> = containers.iter().collect();
-        context::block_on(async {
-            Ok(node.engine().stop_members(&project, &to_stop, None, &print_progress).await?)
-        })?;
+        context::block_on(async { Ok(node.engine().stop_members(&project, &to_stop, None, &print_progress).await?) })?;
         containers = list_containers()?;
     }
     containers.retain(Member::has_ended);

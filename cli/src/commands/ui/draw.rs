@@ -179,9 +179,8 @@ fn draw_help_page(canvas: &mut Canvas<'_>, model: &Model) {
     let key_bindings = change::operation_key_bindings(model.page.view)
         .iter()
         .map(|(key, operation)| (key.to_string(), operation.verb().to_owned()));
-    let view_keys = key_bindings
-        .filter(|_| model.allows_changes)
-        .map(|(key, action)| (key, format!("{action}, after a question")));
+    let view_keys =
+        key_bindings.filter(|_| model.allows_changes).map(|(key, action)| (key, format!("{action}, after a question")));
     let global_keys = GLOBAL_KEY_HELP.iter().map(|(key, description)| ((*key).to_owned(), (*description).to_owned()));
     for (index, (key, description)) in global_keys.chain(view_keys).enumerate() {
         let x = canvas.draw_text_at(1, index + 2, &format!("{key:15}"), usize::MAX, bold_style());

@@ -127,10 +127,8 @@ impl PlainRenderer {
 
 fn format_counter(counter: &StepCount) -> String {
     let elapsed = counter.started.zip(counter.completed.or(counter.at)).map(|(start, end)| seconds(start, end));
-    let elapsed = elapsed
-        .filter(|elapsed| *elapsed > 0.01)
-        .map(|elapsed| format!(" {elapsed:.1}s"))
-        .unwrap_or_default();
+    let elapsed =
+        elapsed.filter(|elapsed| *elapsed > 0.01).map(|elapsed| format!(" {elapsed:.1}s")).unwrap_or_default();
     let done_suffix = if counter.completed.is_some() { " done" } else { "" };
     format!("{}{}{elapsed}{done_suffix}", counter.name, format_byte_progress(counter))
 }

@@ -49,8 +49,7 @@ impl RateLimiter {
     }
 
     pub(super) fn check(&self, call: &Call<'_>) -> Answer {
-        let retry_after =
-            self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
+        let retry_after = self.take_token(self.keys.key(call), call.exchange.started - self.created).err()?;
         let mut response = Response::from(Refusal(StatusCode::TOO_MANY_REQUESTS, "Too many requests.\n"));
         response.headers_mut().insert(RETRY_AFTER, (retry_after.as_secs_f64().ceil() as u64).into());
         Some(response)

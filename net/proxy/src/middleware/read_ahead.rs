@@ -37,9 +37,7 @@ impl Body for ReadAhead {
         let body = self.get_mut();
         if !body.data.is_empty() {
             body.exchange.record_transfer(0, 0);
-            return Poll::Ready(Some(Ok(Frame::data(
-                body.data.split_to(body.data.len().min(PIECE_BYTES)),
-            ))));
+            return Poll::Ready(Some(Ok(Frame::data(body.data.split_to(body.data.len().min(PIECE_BYTES))))));
         }
         match &mut body.rest {
             Some(remaining_body) => Pin::new(remaining_body).poll_frame(context),

@@ -96,7 +96,8 @@ pub(super) fn add_budget(template: Template, budget_bytes: usize) -> Template {
             budget_bytes / STEP
         )),
     };
-    let (charge_index, charge_join, charge_printf) = (charge_budget.clone(), charge_budget.clone(), charge_budget.clone());
+    let (charge_index, charge_join, charge_printf) =
+        (charge_budget.clone(), charge_budget.clone(), charge_budget.clone());
     template
         .func(COUNT, move |items| {
             charge_budget(STEP + total_size_in_bytes(items))?;

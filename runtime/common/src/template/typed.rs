@@ -61,9 +61,5 @@ pub(super) fn duration_field(map: &Item, parent: Option<&str>, name: &str, is_pr
         None if matches!(*struct_name, "RestartPolicy" | "ContainerSpec") => return Some(Item::Nil),
         None => 0,
     };
-    Some(if is_printed {
-        Item::String(crate::duration::display(nanoseconds).into())
-    } else {
-        Item::Int(nanoseconds)
-    })
+    Some(if is_printed { Item::String(crate::duration::display(nanoseconds).into()) } else { Item::Int(nanoseconds) })
 }

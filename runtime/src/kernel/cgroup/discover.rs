@@ -155,13 +155,9 @@ fn find_delegated_subtree(
     membership: &str,
     is_writable: impl Fn(&Path) -> bool,
 ) -> Vec<Hierarchy> {
-    let membership = membership
-        .lines()
-        .find_map(|line| line.strip_prefix("0::/"))
-        .filter(|membership| !membership.contains(".."));
-    let ([Hierarchy { unified: true, base, .. }], Some(membership)) =
-        (hierarchies.as_mut_slice(), membership)
-    else {
+    let membership =
+        membership.lines().find_map(|line| line.strip_prefix("0::/")).filter(|membership| !membership.contains(".."));
+    let ([Hierarchy { unified: true, base, .. }], Some(membership)) = (hierarchies.as_mut_slice(), membership) else {
         return Vec::new();
     };
     let current_cgroup = base.join(membership);

@@ -66,7 +66,13 @@ impl Runtime {
     }
 
     /// Advice for resolving an SELinux denial on `path` that keeps the container confined, if there is any.
-    fn label_remedy(&self, record: &ContainerRecord, path: &Path, label: &str, supports_relabel: bool) -> Option<&'static str> {
+    fn label_remedy(
+        &self,
+        record: &ContainerRecord,
+        path: &Path,
+        label: &str,
+        supports_relabel: bool,
+    ) -> Option<&'static str> {
         match selinux::type_of(label) {
             "nfs_t" => Some("run `setsebool -P virt_use_nfs on`"),
             "cifs_t" => Some("run `setsebool -P virt_use_samba on`"),

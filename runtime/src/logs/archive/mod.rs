@@ -314,11 +314,8 @@ fn list_log_files(log: &Path) -> Result<Vec<(u32, u64)>> {
             .map_or(0, |file_metadata| file_metadata.len())
     };
     let names = list_names(&log.with_file_name(""))?;
-    let sizes_by_index: BTreeMap<_, _> = names
-        .iter()
-        .filter_map(|name| index_of(name))
-        .map(|index| (index, size_of(index)))
-        .collect();
+    let sizes_by_index: BTreeMap<_, _> =
+        names.iter().filter_map(|name| index_of(name)).map(|index| (index, size_of(index))).collect();
     Ok(sizes_by_index.into_iter().collect())
 }
 

@@ -72,9 +72,8 @@ impl<'a> Inspector<'a> {
             let results = map_in_parallel(batch, |pack_index| {
                 let pack = &index.packs[*pack_index];
                 let is_known_intact = !pack.is_faulty && self.intact.contains(&pack.id);
-                let object_to_read = pack
-                    .object
-                    .filter(|object| !is_known_intact && !object.is_archived && !pack.blobs.is_empty());
+                let object_to_read =
+                    pack.object.filter(|object| !is_known_intact && !object.is_archived && !pack.blobs.is_empty());
                 object_to_read.map(|object| self.read_pack(pack, &object)).transpose()
             })?;
             for (pack_index, result) in batch.iter().zip(results) {

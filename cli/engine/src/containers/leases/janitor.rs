@@ -241,9 +241,9 @@ fn marker_age(path: &Path, modified_at: SystemTime) -> Duration {
 fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
     let lease_state = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
-        let (container, network) = name.split_once('.').filter(|(id, _)| {
-            container_filter.is_none_or(|container_filter| container_filter == *id)
-        })?;
+        let (container, network) = name
+            .split_once('.')
+            .filter(|(id, _)| container_filter.is_none_or(|container_filter| container_filter == *id))?;
         let leased_at = entry.metadata().and_then(|metadata| metadata.modified()).ok()?;
         let age = marker_age(&entry.path(), leased_at);
         let assume_creation_finished = container_filter.is_some() || age > SCAN_INTERVAL;
@@ -264,9 +264,7 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
                     };
                     let is_leased = |address: &Ipv4Addr| {
                         NetworkId::new(&endpoint.network)
-                            .and_then(|id| {
-                                runtime.net().is_address_leased(&id, *address, short_id(container))
-                            })
+                            .and_then(|id| runtime.net().is_address_leased(&id, *address, short_id(container)))
                             .unwrap_or(true)
                     };
                     match endpoint.address.filter(|address| !is_leased(address)) {

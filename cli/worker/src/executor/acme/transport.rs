@@ -73,11 +73,7 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    pub(super) fn new(
-        server: &AcmeServer,
-        mut settings: ClientSettings,
-        pacer: Arc<Pacer>,
-    ) -> Result<Self, AcmeError> {
+    pub(super) fn new(server: &AcmeServer, mut settings: ClientSettings, pacer: Arc<Pacer>) -> Result<Self, AcmeError> {
         // instant-acme panics on an invalid URL.
         let directory_uri = server.directory.parse::<Uri>().ok();
         let authority = directory_uri.as_ref().and_then(Uri::authority);
