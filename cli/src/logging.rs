@@ -114,8 +114,8 @@ fn init_logging_with_writer(filter: EnvFilter, writer: BoxMakeWriter, trace_laye
         log_subscriber.with_env_filter(filter).with_ansi(false).with_writer(writer).init();
         return;
     };
-    let log_subscriber = tracing_subscriber::fmt::layer().log_internal_errors(false);
-    let log_subscriber = log_subscriber.with_ansi(false).with_writer(writer).with_filter(filter);
+    let log_layer = tracing_subscriber::fmt::layer().log_internal_errors(false);
+    let log_layer = log_layer.with_ansi(false).with_writer(writer).with_filter(filter);
     let trace_layer = trace_layer.with_filter(Targets::new().with_target("skep", Level::INFO));
-    tracing_subscriber::registry().with(log_subscriber).with(trace_layer).init();
+    tracing_subscriber::registry().with(log_layer).with(trace_layer).init();
 }

@@ -439,13 +439,13 @@ pub(crate) mod tests {
         let upgrade_headers = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
         let plain = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n\r\n";
         let upgraded = format!("HTTP/1.1 101 UPGRADED\r\nContent-Type: a/b\r\n{upgrade_headers}\r\n");
-        for (upgrade_headers, head) in [("", plain), (upgrade_headers, upgraded.as_str())] {
+        for (request_headers, head) in [("", plain), (upgrade_headers, upgraded.as_str())] {
             let (server_end, mut client_end) = UnixStream::pair().unwrap();
             let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
             let permit = ConnectionPermit::new(slot, &server.present);
             let talked = async {
                 let request =
-                    format!("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n{upgrade_headers}\r\n{{}}");
+                    format!("POST / HTTP/1.1\r\nHost: docker\r\nContent-Length: 2\r\n{request_headers}\r\n{{}}");
                 client_end.write_all(request.as_bytes()).await.unwrap();
                 let mut response = vec![0; head.len()];
                 client_end.read_exact(&mut response).await.unwrap();

@@ -73,8 +73,8 @@ async fn get_daemon_info(State(node): State<Node>, version: Version) -> Result<J
 fn info_json_for_api_version(mut info: Info, version: Version) -> Value {
     if version < Version(25) {
         let option_name = |option: &String| {
-            let option_name = option.split(',').next().unwrap_or_default();
-            option_name.trim_start_matches("name=").to_owned()
+            let first_field = option.split(',').next().unwrap_or_default();
+            first_field.trim_start_matches("name=").to_owned()
         };
         info.security_options = info.security_options.iter().map(option_name).collect();
     }

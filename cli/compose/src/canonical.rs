@@ -422,9 +422,9 @@ fn normalize_gpus(node: Node) -> Result<Node> {
 }
 
 fn normalize_device_requests(node: Node) -> Result<Node> {
-    let count: Normalizer = |count| match count.as_text() {
+    let normalize_count: Normalizer = |count| match count.as_text() {
         Some("all") => Ok(Node::text(&count.position, "-1")),
         _ => Ok(count),
     };
-    normalize_items(node, |request| normalize_fields(request, &[("count", count), ("options", to_string_map)]))
+    normalize_items(node, |request| normalize_fields(request, &[("count", normalize_count), ("options", to_string_map)]))
 }

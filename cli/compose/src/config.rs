@@ -244,9 +244,9 @@ fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> 
         let mut affinities = project
             .services
             .values()
-            .flat_map(|item| item.extensions.affinity.iter().chain(&item.extensions.anti_affinity));
+            .flat_map(|active_service| active_service.extensions.affinity.iter().chain(&active_service.extensions.anti_affinity));
         let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
-        if affinities.any(|item| item.service == *key) || volumes.any(|item| !item.extensions.backup.is_empty()) {
+        if affinities.any(|affinity| affinity.service == *key) || volumes.any(|volume| !volume.extensions.backup.is_empty()) {
             let mut service_json = output::entry_to_json(service, project.service_source(key))?;
             output::escape_dollars(&mut service_json);
             document["services"][key] = service_json;

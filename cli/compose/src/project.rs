@@ -486,7 +486,7 @@ fn add_implicit_dependencies(service: &mut Service) {
     let volume_sources = service
         .volumes_from
         .iter()
-        .filter(|volume_sources| !volume_sources.starts_with("container:"))
+        .filter(|source| !source.starts_with("container:"))
         .map(String::as_str);
     let linked_services = service
         .links

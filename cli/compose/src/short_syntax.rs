@@ -35,7 +35,7 @@ pub(crate) fn expand_ports(position: &Place, text: &str) -> Result<Vec<Node>> {
 /// The range is invalid.
 pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
     let invalid_error = |reason: &str| Error::at(&long_port.position, format!("invalid range of ports: {reason}"));
-    let port = |(published_port, target_port): (String, String)| {
+    let build_port = |(published_port, target_port): (String, String)| {
         let mut port = long_port.clone();
         if let Some(fields) = port.as_map_mut() {
             fields.set("target", Node::text(&long_port.position, target_port));
@@ -51,7 +51,7 @@ pub(crate) fn expand_port_range(long_port: &Node) -> Result<Vec<Node>> {
         invalid_error,
     )?
     .into_iter()
-    .map(port)
+    .map(build_port)
     .collect())
 }
 

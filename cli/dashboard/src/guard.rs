@@ -105,7 +105,7 @@ impl Guard {
         // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
         let params = uri.query().into_iter().flat_map(|query| query.split('&'));
         let mut candidate_tokens =
-            bearer_token.into_iter().chain(params.filter_map(|params| params.strip_prefix("token=")));
+            bearer_token.into_iter().chain(params.filter_map(|param| param.strip_prefix("token=")));
         // Static files need no token, because they reveal nothing about the swarm.
         match candidate_tokens.any(|value| token.matches_constant_time(value)) || assets::is_asset_path(uri.path()) {
             true => AccessDecision::Welcome,

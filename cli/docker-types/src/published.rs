@@ -56,7 +56,7 @@ fn every_documented_api_request_field_is_parsed_or_explicitly_excluded() {
     {
         assert!(!known_fields.is_empty(), "{body_name}");
         for name in documented_fields.split_whitespace() {
-            let is_known = known_fields.iter().any(|known_fields| known_fields.eq_ignore_ascii_case(name));
+            let is_known = known_fields.iter().any(|field| field.eq_ignore_ascii_case(name));
             let is_field_excluded =
                 NOT_READ.iter().any(|(excluded_body, field, _)| (*excluded_body, *field) == (body_name, name));
             assert!(is_known != is_field_excluded, "{body_name}: {name}");

@@ -160,11 +160,11 @@ impl<'de> Deserialize<'de> for Filters {
             Set(BTreeMap<String, bool>),
         }
         let raw_filters: BTreeMap<String, Values> = Deserialize::deserialize(deserializer)?;
-        let filter_values = |filter_values: Values| match filter_values {
+        let convert_values = |filter_values: Values| match filter_values {
             Values::List(list) => list,
             Values::Set(set) => set.into_iter().filter(|(_, enabled)| *enabled).map(|(value, _)| value).collect(),
         };
-        Ok(Self(raw_filters.into_iter().map(|(key, raw_values)| (key, filter_values(raw_values))).collect()))
+        Ok(Self(raw_filters.into_iter().map(|(key, raw_values)| (key, convert_values(raw_values))).collect()))
     }
 }
 

@@ -315,13 +315,13 @@ impl Engine {
         let removed =
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
         log_removal_events(&runtime, &all_images, &removed);
-        let reclaimed_size = |removed: &Removed| match removed {
+        let removed_size = |removed: &Removed| match removed {
             Removed::Deleted(id) => {
-                image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, reclaimed_size)| *reclaimed_size)
+                image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, size)| *size)
             }
             Removed::Untagged(_) => None,
         };
-        let space_reclaimed = removed.iter().filter_map(reclaimed_size).sum();
+        let space_reclaimed = removed.iter().filter_map(removed_size).sum();
         runtime.journal().pruned(Subject::Image, space_reclaimed);
         Ok(PrunedImages { images_deleted: removed.into_iter().map(to_docker_deleted).collect(), space_reclaimed })
     }
@@ -379,7 +379,7 @@ fn format_repo_digest(name: &Reference) -> Option<String> {
 
 fn to_docker_config(config: &ImageConfig) -> docker::Config {
     let to_optional_list = |items: &[String]| Some((!items.is_empty()).then(|| items.to_vec()));
-    let names = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
+    let to_name_set = |names: &[String]| Some((!names.is_empty()).then(|| to_go_set(names)));
     let health_config = config.healthcheck.as_ref().map(|check| HealthConfig {
         test: Some(check.test.clone()),
         interval: Some(check.interval_ns),
@@ -390,11 +390,11 @@ fn to_docker_config(config: &ImageConfig) -> docker::Config {
     });
     docker::Config {
         user: Some(config.user.clone()),
-        exposed_ports: names(&config.exposed_ports),
+        exposed_ports: to_name_set(&config.exposed_ports),
         env: to_optional_list(&config.env),
         cmd: to_optional_list(&config.cmd),
         healthcheck: Some(health_config),
-        volumes: names(&config.volumes),
+        volumes: to_name_set(&config.volumes),
         working_dir: Some(config.working_dir.clone()),
         entrypoint: to_optional_list(&config.entrypoint),
         labels: Some(Some(config.labels.clone())),

@@ -395,9 +395,9 @@ fn flag_display_name(command: &Command, invalid_arg: &str) -> String {
 
 /// `'skep run' requires at least 1 argument`.
 fn argument_count_message(command: &Command, path: &str) -> String {
-    let format_count = |min_count: usize| match min_count {
+    let format_count = |count: usize| match count {
         1 => "1 argument".to_owned(),
-        min_count => format!("{min_count} arguments"),
+        count => format!("{count} arguments"),
     };
     let positionals: Vec<&Arg> = command.get_positionals().collect();
     let min_count: usize = positionals

@@ -90,13 +90,13 @@ fn take_stdin_socket() -> std::io::Result<OwnedFd> {
 /// Marks the Unix sockets as this node's, so that `skep` commands accept a `DOCKER_HOST` that points to one of them.
 fn mark_own_sockets(node: &Node, listening: &[Listening]) {
     let run_root = &node.engine().roots().run_root;
-    let socket_path = |listening: &Listening| match listening {
+    let unserved_socket_path = |listening: &Listening| match listening {
         // Skip a socket on which another server is listening.
         Listening::Unix(socket_path) => UnixStream::connect(socket_path).is_err().then(|| socket_path.clone()),
         Listening::Open(socket) => Some(getsockname::<UnixAddr>(socket.as_raw_fd()).ok()?.path()?.to_owned()),
         Listening::Tcp(_) => None,
     };
-    for socket in listening.iter().filter_map(socket_path) {
+    for socket in listening.iter().filter_map(unserved_socket_path) {
         if let Err(error) = docker_host::register_own_socket(&socket, run_root) {
             tracing::warn!(socket = %socket.display(), %error, "cannot mark the socket as this node's; skep commands \
                          will treat it as another engine's");

@@ -46,7 +46,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     let prune_report = node.engine().prune_containers(&containers)?;
     print_removed("Deleted Containers:", &prune_report.containers_deleted)?;
     let mut reclaimed_bytes = prune_report.space_reclaimed;
-    let network_prune = network::remove::prune_networks_without_prompt(node, &network_prune);
+    let network_result = network::remove::prune_networks_without_prompt(node, &network_prune);
     if args.volumes {
         let prune_report = node.engine().prune_volumes(&volumes)?;
         super::volume::follow::print_notes(&node.engine().volumes_kept_by_prune(&volumes)?);
@@ -59,7 +59,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     }
     print_reclaimed_space(reclaimed_bytes)?;
     // An unreachable swarm fails the network prune; report that last, so that the rest is still pruned.
-    network_prune.map(|()| 0)
+    network_result.map(|()| 0)
 }
 
 /// Whether the build cache is pruned. It is removed as a whole, and has no age or labels to filter by.
@@ -80,7 +80,7 @@ fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
     if should_prune_build_cache(filters) {
         removal_descriptions.push(if args.all { "all build cache" } else { "unused build cache" });
     }
-    let lines = |lines: &[String]| lines.iter().map(|line| format!("\n  - {line}")).collect::<String>();
+    let format_list = |lines: &[String]| lines.iter().map(|line| format!("\n  - {line}")).collect::<String>();
     let removal_descriptions: Vec<String> = removal_descriptions.into_iter().map(str::to_owned).collect();
     let filter_lines = FILTERS.into_iter();
     let filter_lines =
@@ -89,9 +89,9 @@ fn format_prune_warning(args: &Prune, filters: &Filters) -> String {
     filter_lines.sort();
     let filter_note = match filter_lines.is_empty() {
         true => String::new(),
-        false => format!("\n  Items to be pruned will be filtered with:{}\n", lines(&filter_lines)),
+        false => format!("\n  Items to be pruned will be filtered with:{}\n", format_list(&filter_lines)),
     };
-    format!("WARNING! This will remove:{}\n{filter_note}", lines(&removal_descriptions))
+    format!("WARNING! This will remove:{}\n{filter_note}", format_list(&removal_descriptions))
 }
 
 #[cfg(test)]

@@ -56,11 +56,11 @@ pub(crate) fn parse_ssh_agent(
 /// Parses one `--cache-from` or `--cache-to` value: registry references, or `type=KIND,KEY=VALUE`.
 pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, String> {
     if !text.contains('=') {
-        let location = |name: String| BuildPlace {
+        let to_location = |name: String| BuildPlace {
             kind: "registry".to_owned(),
             attributes: BTreeMap::from([("ref".to_owned(), name)]),
         };
-        return Ok(csv::split_csv_fields(text)?.into_iter().map(location).collect());
+        return Ok(csv::split_csv_fields(text)?.into_iter().map(to_location).collect());
     }
     let location = parse_typed_attributes(text)?;
     match location.kind.as_str() {

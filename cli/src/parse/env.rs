@@ -20,11 +20,11 @@ pub(crate) fn resolve_bare_variables(
     variables: &[String],
     environment: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let resolved = |variable: &String| match variable.contains('=') {
+    let resolve_variable = |variable: &String| match variable.contains('=') {
         true => Some(variable.clone()),
-        false => environment(variable).map(|resolved| format!("{variable}={resolved}")),
+        false => environment(variable).map(|value| format!("{variable}={value}")),
     };
-    variables.iter().filter_map(resolved).collect()
+    variables.iter().filter_map(resolve_variable).collect()
 }
 
 /// The user's environment, for [`resolve_bare_variables`].

@@ -72,7 +72,7 @@ pub fn build_flags(
     let mut push_flag = |flag: &str, values: Vec<String>| {
         flags.extend(values.into_iter().map(|value| format!("--{flag}={value}")));
     };
-    let key_value_pairs = |key_value_pairs: &model::Texts| {
+    let format_pairs = |key_value_pairs: &model::Texts| {
         key_value_pairs.iter().map(|(name, value)| format!("{name}={value}")).collect()
     };
     let bool_values = |flag: Option<bool>| if flag == Some(true) { vec!["true".to_owned()] } else { Vec::new() };
@@ -81,8 +81,8 @@ pub fn build_flags(
         "build-arg",
         build.args.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?))).collect(),
     );
-    push_flag("build-context", key_value_pairs(&build.additional_contexts));
-    push_flag("label", key_value_pairs(&build.labels));
+    push_flag("build-context", format_pairs(&build.additional_contexts));
+    push_flag("label", format_pairs(&build.labels));
     push_flag("add-host", build.extra_hosts.iter().map(|host| host.replacen('=', ":", 1)).collect());
     push_flag("cache-from", build.cache_from.clone());
     push_flag("cache-to", build.cache_to.clone());

@@ -61,18 +61,18 @@ pub(super) fn plan_builds<'a>(
             choose_platform(service, build, node_platforms).map_err(|error| build_error(error.to_string()))?;
         let flags = build_flags(project, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
-        let is_same_build = |other: &PlannedBuild<'_>| {
-            other.flags == flags && other.context == context && other.inline_dockerfile == inline_dockerfile
+        let is_same_build = |planned: &PlannedBuild<'_>| {
+            planned.flags == flags && planned.context == context && planned.inline_dockerfile == inline_dockerfile
         };
-        if let Some(other) =
-            builds.iter().filter(|other| !is_same_build(other)).find_map(|other| other.names.get(&name))
+        if let Some(conflicting_services) =
+            builds.iter().filter(|planned| !is_same_build(planned)).find_map(|planned| planned.names.get(&name))
         {
             return Err(build_error(format!(
                 "{name} is built differently for {}: use two image names",
-                other.join(", ")
+                conflicting_services.join(", ")
             )));
         }
-        match builds.iter_mut().find(|other| is_same_build(other)) {
+        match builds.iter_mut().find(|planned| is_same_build(planned)) {
             Some(same_build) => same_build.names.entry(name).or_default().push(key.to_owned()),
             None => {
                 let services_by_image = [(name, vec![key.to_owned()])].into();

@@ -60,7 +60,7 @@ impl Engine {
 }
 
 fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
-    let proc_lines = |path: &str, names: &[&str]| -> Vec<String> {
+    let read_proc_lines = |path: &str, names: &[&str]| -> Vec<String> {
         let text = read_proc(path);
         let proc_lines = text.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
         proc_lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
@@ -73,7 +73,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
             "boot_time": skep_common::procfs::boot_seconds(),
             "uptime_seconds": uptime_seconds(),
             "load": read_proc("loadavg"),
-            "memory": proc_lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
+            "memory": read_proc_lines("meminfo", &["MemTotal", "MemAvailable", "Dirty"]),
         },
         "agent": report.map(|report| json!({
             "version": report.version,
@@ -82,7 +82,7 @@ fn build(pid: Option<i32>, report: Option<&Report>) -> Value {
         })),
         "process": pid.map(|pid| json!({
             "pid": pid,
-            "status": proc_lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
+            "status": read_proc_lines(&format!("{pid}/status"), &["State", "VmRSS", "VmSwap"]),
             "open_files": fs::read_dir(format!("/proc/{pid}/fd")).ok().map(Iterator::count),
             "waits_for_locks_of": list_lock_holders(pid),
             "threads": list_threads(pid),

@@ -68,12 +68,12 @@ pub(crate) fn accepted_keys(convert_project: impl Fn(&Project) -> Result<()>) ->
 /// The specification keys that `convert_project` silently ignores: removing them changes neither the result nor the warnings.
 pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>) -> Vec<String> {
     let accepted_lines = accepted_keys(|project| convert_project(project).map(drop));
-    let convert_project = |accepted_lines: &[&str]| -> Result<RecordedCall, String> {
+    let convert_lines = |accepted_lines: &[&str]| -> Result<RecordedCall, String> {
         let Loaded { project, warnings } = loaded(&accepted_lines.join("\n"))?;
         let (request, extra_warnings) = convert_project(&project).map_err(|error| error.to_string())?;
         Ok((request, warnings.iter().map(Warning::to_string).chain(extra_warnings).collect()))
     };
-    let (request, baseline_warnings) = convert_project(&accepted_lines).unwrap();
+    let (request, baseline_warnings) = convert_lines(&accepted_lines).unwrap();
     baseline_warnings.iter().for_each(|message| _ = line_in(message));
 
     let (mut handled_keys, mut ignored_keys, mut ancestors) =
@@ -86,7 +86,7 @@ pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>
         ancestors.push((depth(line), key));
         let path = ancestors.iter().map(|(_, key)| *key).collect::<Vec<_>>().join(".");
         let child_lines = below(&accepted_lines, index);
-        match convert_project(&without(&accepted_lines, index)) {
+        match convert_lines(&without(&accepted_lines, index)) {
             Ok((other_request, other_warnings)) if other_request == request && other_warnings == baseline_warnings => {
                 // For a YAML key with nested keys, check the nested keys instead.
                 if accepted_lines[child_lines].iter().all(|line| line.is_empty()) {

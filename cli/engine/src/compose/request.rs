@@ -477,7 +477,7 @@ fn to_docker_resources(service: &Service) -> Resources {
     let limits = effective_resource_limits(service);
     let reserved_resources =
         service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.clone()).unwrap_or_default();
-    let request = |request: skep_compose::model::DeviceRequest| DeviceRequest {
+    let to_device_request = |request: skep_compose::model::DeviceRequest| DeviceRequest {
         driver: request.driver.unwrap_or_default(),
         count: request.count.unwrap_or(if request.device_ids.is_empty() { -1 } else { 0 }),
         device_ids: Some(request.device_ids).filter(|ids| !ids.is_empty()),
@@ -488,8 +488,8 @@ fn to_docker_resources(service: &Service) -> Resources {
     let ulimits = ulimits.map(|(name, limit)| Ulimit { name: name.clone(), soft: limit.soft, hard: limit.hard });
     let blkio = service.blkio_config.clone().unwrap_or_default();
     let to_throttle_devices = |rates: Vec<BlockRate>| {
-        let rate = |rate: BlockRate| ThrottleDevice { path: rate.path, rate: rate.rate.0.unsigned_abs() };
-        Some(Some(rates.into_iter().map(rate).collect()))
+        let to_throttle_device = |rate: BlockRate| ThrottleDevice { path: rate.path, rate: rate.rate.0.unsigned_abs() };
+        Some(Some(rates.into_iter().map(to_throttle_device).collect()))
     };
     let weight_devices = blkio.weight_device.into_iter();
     Resources {
@@ -512,7 +512,7 @@ fn to_docker_resources(service: &Service) -> Resources {
         cpuset_cpus: service.cpuset.clone(),
         devices: Some(Some(to_device_mappings(service))),
         device_cgroup_rules: Some(Some(service.device_cgroup_rules.clone())),
-        device_requests: Some(Some(collect_device_requests(service).into_iter().map(request).collect())),
+        device_requests: Some(Some(collect_device_requests(service).into_iter().map(to_device_request).collect())),
         memory_reservation: reserved_resources.memory.or(service.mem_reservation).map(|memory| memory.0),
         memory_swap: service.memswap_limit.map(|memory| memory.0),
         memory_swappiness: service.mem_swappiness.map(Some),

@@ -118,25 +118,25 @@ pub(crate) fn to_health_config(health_check: &HealthCheck) -> HealthConfig {
 
 /// Converts the devices that are specified by path.
 pub(crate) fn to_device_mappings(service: &Service) -> Vec<DeviceMapping> {
-    let device = |device: &skep_compose::model::Device| DeviceMapping {
+    let to_device_mapping = |device: &skep_compose::model::Device| DeviceMapping {
         path_on_host: device.source.clone(),
         path_in_container: device.target.clone(),
         cgroup_permissions: device.permissions.clone().unwrap_or_default(),
     };
-    service.devices.iter().map(device).collect()
+    service.devices.iter().map(to_device_mapping).collect()
 }
 
 /// The devices requested by capability, from both `gpus` and the `deploy` reservations.
 pub(crate) fn collect_device_requests(service: &Service) -> Vec<DeviceRequest> {
     let reservations = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
-    let reservations = reservations.into_iter().flat_map(|reservations| reservations.devices.clone());
+    let reserved_devices = reservations.into_iter().flat_map(|reservations| reservations.devices.clone());
     let gpus = service.gpus.iter().cloned().map(|mut request| {
         if !request.capabilities.iter().any(|capability| capability == "gpu") {
             request.capabilities.push("gpu".to_owned());
         }
         request
     });
-    gpus.chain(reservations).collect()
+    gpus.chain(reserved_devices).collect()
 }
 
 /// The resource limits. Those under `deploy` take precedence.
@@ -224,7 +224,7 @@ fn to_volume_driver_config(volume: &skep_compose::model::Volume) -> Option<docke
 
 /// The create request for a project's network.
 pub(crate) fn to_network_request(network: &Network, labels: Texts, default_driver: &str) -> CreateRequest {
-    let pool = |pool: &skep_compose::model::Pool| IpamConfig {
+    let to_ipam_config = |pool: &skep_compose::model::Pool| IpamConfig {
         subnet: pool.subnet.clone(),
         gateway: pool.gateway.clone(),
         ip_range: pool.ip_range.clone(),
@@ -238,7 +238,7 @@ pub(crate) fn to_network_request(network: &Network, labels: Texts, default_drive
         ipam: Some(Ipam {
             driver: network.ipam.driver.clone().unwrap_or_else(|| "default".to_owned()),
             options: Some(network.ipam.options.clone()).filter(|options| !options.is_empty()),
-            config: Some(network.ipam.config.iter().map(pool).collect()),
+            config: Some(network.ipam.config.iter().map(to_ipam_config).collect()),
         }),
         internal: network.internal,
         attachable: network.attachable,

@@ -19,12 +19,12 @@ impl Engine {
         if args.is_empty() {
             return Err(Error::bad_argument("No exec command specified"));
         }
-        let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let options = ExecOptions {
             args,
             env: request.env.clone().unwrap_or_default(),
-            user: text(&request.user),
-            working_dir: text(&request.working_dir),
+            user: none_if_empty(&request.user),
+            working_dir: none_if_empty(&request.working_dir),
             tty: request.tty,
             terminal_size: request.console_size.map(|[rows, columns]| (rows, columns)),
             stdin: request.attach_stdin,

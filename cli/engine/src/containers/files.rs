@@ -85,13 +85,13 @@ impl Engine {
         name: &str,
         on_change: &mut (dyn FnMut(Change) -> io::Result<()> + Send),
     ) -> Result<()> {
-        let kind = |kind: ChangeKind| match kind {
+        let convert_kind = |kind: ChangeKind| match kind {
             ChangeKind::Modified => 0,
             ChangeKind::Added => 1,
             ChangeKind::Deleted => 2,
         };
         let mut on_change = |change: &skep_runtime::Change<'_>| {
-            on_change(Change { path: format!("/{}", change.path.display()), kind: kind(change.kind) })
+            on_change(Change { path: format!("/{}", change.path.display()), kind: convert_kind(change.kind) })
         };
         Ok(self.runtime()?.changes(name, &mut on_change)?)
     }

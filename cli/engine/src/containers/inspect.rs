@@ -165,7 +165,7 @@ pub(super) fn to_docker_mount_point(mount_point: &MountPoint, volumes: &Volumes)
 }
 
 fn to_docker_state(state: &ContainerState) -> State {
-    let time = |time: Option<Timestamp>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
+    let format_time = |time: Option<Timestamp>| time.map_or_else(|| NEVER.to_owned(), |time| time.to_string());
     State {
         status: state.status.as_str().to_owned(),
         running: state.status.is_active(),
@@ -176,8 +176,8 @@ fn to_docker_state(state: &ContainerState) -> State {
         pid: state.init.map_or(0, |init| init.pid),
         exit_code: state.exit_code,
         error: state.error.clone(),
-        started_at: time(state.started_at),
-        finished_at: time(state.finished_at),
+        started_at: format_time(state.started_at),
+        finished_at: format_time(state.finished_at),
         health: state.health.as_ref().map(|health| to_docker_health(state, health)),
     }
 }
@@ -339,11 +339,11 @@ fn to_docker_resource_limits(config: &ContainerConfig, cgroup_parent: String) ->
         options: (request.driver != "cdi").then(|| request.options.clone()),
     });
     // Docker writes unlimited as -1.
-    let limit = |value: u64| i64::try_from(value).unwrap_or(-1);
+    let to_signed_limit = |value: u64| i64::try_from(value).unwrap_or(-1);
     let ulimits = config.ulimits.iter().map(|ulimit| Ulimit {
         name: ulimit.name.clone(),
-        soft: limit(ulimit.soft),
-        hard: limit(ulimit.hard),
+        soft: to_signed_limit(ulimit.soft),
+        hard: to_signed_limit(ulimit.hard),
     });
     Resources {
         cpu_shares: Some(limits.cpu_shares.map_or(0, to_signed)),

@@ -82,12 +82,12 @@ impl Engine {
         containers.retain(|container| filter.matches(container));
         containers.truncate(request.limit.unwrap_or(usize::MAX));
         let now = Timestamp::now();
-        let docker_summary = containers.into_iter().map(|container| {
+        let summaries = containers.into_iter().map(|container| {
             let mut docker_summary = to_docker_summary(&runtime, container, now, request);
             docker_summary.names.extend(link_names.remove(&docker_summary.id).unwrap_or_default());
             docker_summary
         });
-        Ok(docker_summary.collect())
+        Ok(summaries.collect())
     }
 }
 

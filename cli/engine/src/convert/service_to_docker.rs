@@ -263,20 +263,20 @@ fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
         spread: Some(docker::Spread { spread_descriptor: descriptor.clone() }),
         affinity: None,
     };
-    let affinity = |affinity: &Affinity| docker::Preference {
+    let to_docker_preference = |affinity: &Affinity| docker::Preference {
         spread: None,
         affinity: Some(docker::Affinity { service: affinity.service.clone(), weight: affinity.weight }),
     };
     let preferences =
-        placement.spread.iter().map(to_spread_preference).chain(placement.affinities.iter().map(affinity));
-    let platform = |platform: &skep_cluster::api::Platform| docker::Platform {
+        placement.spread.iter().map(to_spread_preference).chain(placement.affinities.iter().map(to_docker_preference));
+    let to_docker_platform = |platform: &skep_cluster::api::Platform| docker::Platform {
         architecture: Some(platform.architecture.clone()),
         os: Some(platform.os.clone()),
     };
     docker::Placement {
         preferences: preferences.collect::<Vec<_>>().unless_empty(),
         max_replicas: placement.max_replicas_per_node.unless_empty(),
-        platforms: placement.platforms.iter().map(platform).collect::<Vec<_>>().unless_empty(),
+        platforms: placement.platforms.iter().map(to_docker_platform).collect::<Vec<_>>().unless_empty(),
         constraints: placement.constraints.unless_empty(),
     }
 }
@@ -352,14 +352,14 @@ fn to_docker_container(spec: &ContainerSpec) -> docker::ContainerSpec {
 }
 
 fn to_docker_hooks(hooks: &[Hook]) -> Vec<docker::Hook> {
-    let hook = |hook: &Hook| docker::Hook {
+    let convert_hook = |hook: &Hook| docker::Hook {
         cmd: hook.command.clone(),
         env: hook.env.clone(),
         user: hook.user.clone(),
         working_dir: hook.dir.clone(),
         privileged: hook.privileged,
     };
-    hooks.iter().map(hook).collect()
+    hooks.iter().map(convert_hook).collect()
 }
 
 fn to_docker_file_references(kind: BlobKind, references: &[BlobReference]) -> Vec<docker::FileReference> {

@@ -106,9 +106,9 @@ impl Member {
         ports.extend(
             self.tunnels
                 .iter()
-                .flat_map(|it| [(Port::Udp(it.port), data_path_address), (Port::Esp, data_path_address)]),
+                .flat_map(|tunnels| [(Port::Udp(tunnels.port), data_path_address), (Port::Esp, data_path_address)]),
         );
-        let tunnel_peers = self.tunnels.as_ref().map(|it| it.peers.clone()).unwrap_or_default();
+        let tunnel_peers = self.tunnels.as_ref().map(|tunnels| tunnels.peers.clone()).unwrap_or_default();
         let mut peers = &self.control_peers | &tunnel_peers;
         peers.retain(|peer| !peer.is_loopback() && !peer.is_unspecified() && find_local_address(*peer).is_err());
         let mut flows = Vec::new();
@@ -122,7 +122,7 @@ impl Member {
         flows.extend(ports.iter().filter_map(subnet_flow));
         for peer in peers {
             let on_link_port = ports.iter().find(|(_, local)| local.address.contains(&peer));
-            let Some(interface) = on_link_port.map(|(_, it)| it.interface.clone()).or_else(|| route_interface(peer))
+            let Some(interface) = on_link_port.map(|(_, local)| local.interface.clone()).or_else(|| route_interface(peer))
             else {
                 continue;
             };

@@ -195,15 +195,15 @@ fn parse_health_check(text: &str) -> Result<HealthCheck, String> {
         let (flag, after_flag) = flag.split_once(char::is_whitespace).unwrap_or((flag, ""));
         remaining_text = after_flag.trim_start();
         let (name, value) = flag.split_once('=').ok_or_else(|| format!("missing a value on flag: {flag}"))?;
-        let time = || match duration::parse_positive_nanoseconds(value) {
+        let parse_interval = || match duration::parse_positive_nanoseconds(value) {
             Ok(time) if time != 0 && time < 1_000_000 => Err(format!("interval {value:?} cannot be less than 1ms")),
             time => time.map_err(|error| error.to_string()),
         };
         match name {
-            "interval" => health_check.interval_ns = time()?,
-            "timeout" => health_check.timeout_ns = time()?,
-            "start-period" => health_check.start_period_ns = time()?,
-            "start-interval" => health_check.start_interval_ns = time()?,
+            "interval" => health_check.interval_ns = parse_interval()?,
+            "timeout" => health_check.timeout_ns = parse_interval()?,
+            "start-period" => health_check.start_period_ns = parse_interval()?,
+            "start-interval" => health_check.start_interval_ns = parse_interval()?,
             "retries" => {
                 let retries = value.parse().ok().filter(|retries| *retries >= 0);
                 health_check.retries = retries.ok_or_else(|| format!("--retries cannot be negative ({value})"))?;
@@ -290,14 +290,14 @@ fn expand_quotes_and_variables(token: &str, env: &[String], depth: usize) -> Res
 
 /// Expands the text after a `$`: `NAME`, `{NAME}`, or a form with a modifier such as `{NAME:-DEFAULT}`.
 fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: usize) -> Result<String, String> {
-    let value = |name: &str| {
+    let lookup_variable = |name: &str| {
         let defined = env.iter().filter_map(|variable| variable.split_once('='));
         defined.into_iter().find(|(defined, _)| *defined == name).map(|(_, value)| value.to_owned())
     };
     let is_name_char = |character: &char| character.is_ascii_alphanumeric() || *character == '_';
     if characters.next_if_eq(&'{').is_none() {
         let name: String = std::iter::from_fn(|| characters.next_if(is_name_char)).collect();
-        return Ok(if name.is_empty() { "$".to_owned() } else { value(&name).unwrap_or_default() });
+        return Ok(if name.is_empty() { "$".to_owned() } else { lookup_variable(&name).unwrap_or_default() });
     }
     let (mut expression, mut open_braces) = (String::new(), 1);
     while open_braces > 0 {
@@ -316,8 +316,8 @@ fn expand_variable(characters: &mut Peekable<Chars<'_>>, env: &[String], depth: 
     let (name, modifier) = expression.split_at(name_end);
     // With a colon in the modifier, as in `${NAME:-DEFAULT}`, an empty variable counts as unset.
     let (variable_value, rest) = match modifier.strip_prefix(':') {
-        Some(rest) => (value(name).filter(|value| !value.is_empty()), rest),
-        None => (value(name), modifier),
+        Some(rest) => (lookup_variable(name).filter(|value| !value.is_empty()), rest),
+        None => (lookup_variable(name), modifier),
     };
     match (rest.chars().next(), variable_value) {
         (None, variable_value) if modifier.is_empty() => Ok(variable_value.unwrap_or_default()),

@@ -42,13 +42,13 @@ impl Engine {
         filters.reject_unknown_keys(&["dangling", "label", "label!", "before", "since", "until", "reference"])?;
         let dangling_filter = filters.flag("dangling")?;
         let name_filter = NameFilter::from_request(request)?;
-        let created = |key: &str| -> Result<Option<Timestamp>> {
+        let filter_image_created = |key: &str| -> Result<Option<Timestamp>> {
             let Some(name) = filters.values(key).first() else { return Ok(None) };
             Ok(runtime.images().resolve(name)?.created)
         };
         let now = Timestamp::now();
         let until_time = filters.values("until").first().map(|text| parse_time_arg(text, now)).transpose()?;
-        let (before_time, since_time) = (created("before")?, created("since")?);
+        let (before_time, since_time) = (filter_image_created("before")?, filter_image_created("since")?);
         let is_before = |image: &Image, cutoff_time: Option<Timestamp>| {
             cutoff_time.is_none_or(|cutoff_time| image.created.is_some_and(|created| created < cutoff_time))
         };

@@ -210,11 +210,11 @@ impl Engine {
 
     /// The local images.
     pub(super) fn local_image_inventory(&self) -> Result<Vec<Image>> {
-        let image = |image: skep_image::Image| Image {
+        let convert_image = |image: skep_image::Image| Image {
             ids: std::iter::once(image.id.to_string()).chain(image.manifest.map(|digest| digest.to_string())).collect(),
             names: image.references,
         };
-        Ok(self.runtime()?.images().list()?.into_iter().map(image).collect())
+        Ok(self.runtime()?.images().list()?.into_iter().map(convert_image).collect())
     }
 
     async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {

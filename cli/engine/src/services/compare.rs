@@ -118,11 +118,11 @@ impl Swarm {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
         let warning = self.pin_service_image(&mut task, pull_options, Pinning::default()).await?;
-        let platform = |platform: api::Platform| docker::Platform {
+        let to_docker_platform = |platform: api::Platform| docker::Platform {
             architecture: Some(platform.architecture),
             os: Some(platform.os),
         };
-        let platforms = task.placement.unwrap_or_default().platforms.into_iter().map(platform).collect();
+        let platforms = task.placement.unwrap_or_default().platforms.into_iter().map(to_docker_platform).collect();
         Ok(PinnedImage { name: task.container.unwrap_or_default().image, platforms, warning })
     }
 

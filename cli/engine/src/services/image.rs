@@ -197,8 +197,8 @@ impl Swarm {
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
-    let pinned = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
-    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pinned).collect();
+    let pin_reference = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
+    let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pin_reference).collect();
     candidates.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
     let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();
     let trusted_count = candidates.iter().filter(|(_, locations)| is_trusted(locations)).count();
@@ -303,13 +303,13 @@ pub(super) fn keep_previous_image_digest(
     current_spec: Option<&TaskSpec>,
     warning: String,
 ) -> String {
-    let Some((current, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
-    let pinned_image = current.container.as_ref().map_or("", |current| &current.image);
+    let Some((current_task, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
+    let pinned_image = current_task.container.as_ref().map_or("", |current_container| &current_container.image);
     if pinned_image.split_once('@').is_none_or(|(name, _)| name != container.image) {
         return warning;
     }
     pinned_image.clone_into(&mut container.image);
-    let platforms = current.placement.as_ref().map(|placement| placement.platforms.clone());
+    let platforms = current_task.placement.as_ref().map(|placement| placement.platforms.clone());
     task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
     format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n")
 }

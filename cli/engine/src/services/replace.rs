@@ -208,21 +208,21 @@ fn keep_task_extension_fields(requested: &mut docker::TaskSpec, current: &docker
 /// Preserves `content_version`, `on_change` and `kind` of secret and config references.
 fn keep_secret_and_config_versions(
     requested_files: &mut Option<Vec<docker::FileReference>>,
-    current: &Option<Vec<docker::FileReference>>,
+    current_files: &Option<Vec<docker::FileReference>>,
 ) {
     for file in requested_files.iter_mut().flatten() {
-        let is_same_reference = |current: &&docker::FileReference| {
-            (&current.secret_id, &current.config_id, &current.file) == (&file.secret_id, &file.config_id, &file.file)
+        let is_same_reference = |current_file: &&docker::FileReference| {
+            (&current_file.secret_id, &current_file.config_id, &current_file.file) == (&file.secret_id, &file.config_id, &file.file)
         };
-        if let Some(current) = current.iter().flatten().find(is_same_reference) {
-            keep!(file, current, content_version on_change);
+        if let Some(current_file) = current_files.iter().flatten().find(is_same_reference) {
+            keep!(file, current_file, content_version on_change);
         }
         // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
-        let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|it| it.name.clone());
-        if let Some(current) =
-            current.iter().flatten().find(|current| current.kind.is_some() && target_name(current) == target_name(file))
+        let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|target| target.name.clone());
+        if let Some(current_file) =
+            current_files.iter().flatten().find(|current_file| current_file.kind.is_some() && target_name(current_file) == target_name(file))
         {
-            keep!(file, current, kind);
+            keep!(file, current_file, kind);
         }
     }
 }

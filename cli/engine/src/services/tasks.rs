@@ -130,7 +130,7 @@ impl Swarm {
         }
         // No name lookup is needed: the tasks carry their service's name.
         let task_listing = request.build_task_listing(&tasks, &NamesById::default());
-        let mut result: Vec<Task> = task_listing.into_iter().map(|task_listing| task_listing.task).collect();
+        let mut result: Vec<Task> = task_listing.into_iter().map(|listed_task| listed_task.task).collect();
         self.expand_task_networks(&mut result).await?;
         Ok(result)
     }

@@ -58,10 +58,10 @@ pub(super) fn to_device_mappings(
 /// The devices requested by capability, from both Compose keys that can request them.
 fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
     let reservations = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
-    let reservations = reservations.map(|reservations| reservations.devices.as_slice()).unwrap_or_default();
+    let reserved_devices = reservations.map(|reservations| reservations.devices.as_slice()).unwrap_or_default();
     [
         (vec!["services", key, "gpus"], service.gpus.as_slice()),
-        (vec!["services", key, "deploy", "resources", "reservations", "devices"], reservations),
+        (vec!["services", key, "deploy", "resources", "reservations", "devices"], reserved_devices),
     ]
 }
 
@@ -91,8 +91,8 @@ fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
         (ids, _) => ids.to_vec(),
     };
     let is_qualified = |id: &str| vendor == "cdi" || id.contains('=');
-    let qualified_name = |id: String| if is_qualified(&id) { id } else { format!("{vendor}.com/gpu={id}") };
-    let names: Vec<String> = ids.into_iter().map(qualified_name).collect();
+    let qualify_name = |id: String| if is_qualified(&id) { id } else { format!("{vendor}.com/gpu={id}") };
+    let names: Vec<String> = ids.into_iter().map(qualify_name).collect();
     match names.iter().find(|qualified_name| !is_cdi_device(qualified_name)) {
         Some(qualified_name) => Err(format!("invalid CDI device name {qualified_name:?}: use vendor.com/class=name")),
         None => Ok(names),

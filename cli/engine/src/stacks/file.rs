@@ -84,9 +84,9 @@ impl Prepared {
             external_configs: filter_by_blob_kind(&desired_stack.external_blobs, BlobKind::Config),
             warnings: desired_stack.warnings.clone(),
         };
-        let text = to_raw_value(&file_content).and_then(|file_content| {
-            let digest = Digest::of(file_content.get().as_bytes()).to_string();
-            serde_json::to_string(&Document { format: FORMAT, digest, content: file_content })
+        let text = to_raw_value(&file_content).and_then(|raw_json| {
+            let digest = Digest::of(raw_json.get().as_bytes()).to_string();
+            serde_json::to_string(&Document { format: FORMAT, digest, content: raw_json })
         });
         text.map_err(|error| Error::bad_argument(format!("the plan cannot be written: {error}")))
     }

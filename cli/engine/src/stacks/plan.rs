@@ -206,7 +206,7 @@ impl Plan {
         let changed_objects =
             self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let existing_object_id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(existing)) = &step.request { Some(existing.id.clone()) } else { None }
+            if let StepRequest::Blob(_, _, Some(existing_object)) = &step.request { Some(existing_object.id.clone()) } else { None }
         };
         let changed_objects: BTreeSet<String> = changed_objects.filter_map(existing_object_id).collect();
         let uses_changed_content = |service: &&Service| {
@@ -218,13 +218,13 @@ impl Plan {
                         .secret_id
                         .iter()
                         .chain(&file.config_id)
-                        .any(|existing_object_id| changed_objects.contains(existing_object_id))
+                        .any(|object_id| changed_objects.contains(object_id))
             })
         };
-        let existing = self.dormant.values().filter_map(|request| {
-            if let StepRequest::Service(_, existing) = request { existing.as_deref() } else { None }
+        let dormant_services = self.dormant.values().filter_map(|request| {
+            if let StepRequest::Service(_, service) = request { service.as_deref() } else { None }
         });
-        existing.filter(uses_changed_content).cloned().collect()
+        dormant_services.filter(uses_changed_content).cloned().collect()
     }
 
     /// Adds the services that change because a secret or config does. The stack's own services are updated in plan order like any other.

@@ -136,20 +136,20 @@ impl VolumeUsage {
     fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
         // The managers' volume records also cover volume names that were expanded from a template.
         let matching_records =
-            self.records.volumes.iter().filter(|it| it.copy.as_ref().is_some_and(|it| it.name == volume.name));
+            self.records.volumes.iter().filter(|status| status.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
         let using_services: Vec<&str> =
             matching_records.flat_map(|record| &record.users).map(|user| user.service.as_str()).collect();
         let is_in_removed_stack = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
         let (mut declared_by_stack, mut external_user) = (false, None);
         for spec in &self.services {
             let name = spec.name.as_deref().unwrap_or_default();
-            let mut mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
+            let mut mounts = spec.task_template.container_spec.iter().flat_map(|container| &container.mounts).flatten();
             let mount = mounts.find(|mount| mount.kind == "volume" && mount.source == volume.name);
             if !is_in_removed_stack(spec.labels.as_ref()) && (mount.is_some() || using_services.contains(&name)) {
                 return Some(format!("service {name} uses it"));
             }
             match mount
-                .map(|mount| is_in_removed_stack(mount.volume_options.as_ref().and_then(|it| it.labels.as_ref())))
+                .map(|mount| is_in_removed_stack(mount.volume_options.as_ref().and_then(|options| options.labels.as_ref())))
             {
                 Some(true) => declared_by_stack = true,
                 Some(false) => external_user = Some(name),

@@ -200,7 +200,7 @@ impl From<WatchSwarmResponse> for Overview {
 
 /// The first non-empty string.
 fn first_non_empty<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
-    texts.into_iter().find(|texts| !texts.is_empty()).cloned().unwrap_or_default()
+    texts.into_iter().find(|text| !text.is_empty()).cloned().unwrap_or_default()
 }
 
 fn stack_name(labels: &BTreeMap<String, String>) -> String {

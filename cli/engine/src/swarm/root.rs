@@ -159,10 +159,10 @@ impl Swarm {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         spec.node_cert_expiry_ns = next_root.node_cert_expiry_ns.unwrap_or(spec.node_cert_expiry_ns);
-        if let Some(requested_value) = &next_root.external_cas {
-            spec.external_cas = to_proto_external_cas(requested_value, next_root.certificate.as_deref())?;
+        if let Some(external_cas) = &next_root.external_cas {
+            spec.external_cas = to_proto_external_cas(external_cas, next_root.certificate.as_deref())?;
         }
-        let to_pem_bytes = |requested_value: &Option<String>| requested_value.clone().unwrap_or_default().into_bytes();
+        let to_pem_bytes = |pem: &Option<String>| pem.clone().unwrap_or_default().into_bytes();
         let rotation_request =
             RotateRoot { cert_pem: to_pem_bytes(&next_root.certificate), key_pem: to_pem_bytes(&next_root.key) };
         self.update_cluster_spec(&cluster, spec, CredentialRotation::Root(rotation_request)).await?;

@@ -138,11 +138,11 @@ fn describe_copy(
     problems.insert(0, data_problem.to_owned());
     problems.retain(|problem| !problem.is_empty());
     problems.dedup();
-    let slot = |service: &str, slot| if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") };
+    let format_slot = |service: &str, slot| if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") };
     let volume = NodeVolume {
         node: copy.hostname.clone(),
         name: copy.name.clone(),
-        slots: status.users.iter().map(|volume_user| slot(&volume_user.service, volume_user.slot)).collect(),
+        slots: status.users.iter().map(|volume_user| format_slot(&volume_user.service, volume_user.slot)).collect(),
         last_backup: last_success_ns.and_then(timestamp),
         problem: problems.join("; "),
         ..NodeVolume::default()

@@ -36,7 +36,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         services.into_iter().try_for_each(output::print_line)?;
         return Ok(0);
     }
-    let row = |member: &Member| {
+    let build_row = |member: &Member| {
         let mut row = list::container_table_row(&member.container, now, args.no_trunc);
         for (key, value) in
             [("Name", member.name()), ("Service", member.service.as_str()), ("Project", project.name.as_str())]
@@ -46,7 +46,7 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
         row["Health"] = row["HealthStatus"].clone();
         row
     };
-    let rows = containers.iter().map(row).collect();
+    let rows = containers.iter().map(build_row).collect();
     let table = List {
         columns: &[
             ("NAME", "Name"),

@@ -35,13 +35,13 @@ pub(crate) fn create_request_from_flags(
         bail!("conflicting options: cannot specify both --restart and --rm");
     }
     let name = flags.name.as_deref().filter(|name| !name.is_empty()).map(options::parse_container_name).transpose();
-    let text = |text: &Option<String>| text.clone().unwrap_or_default();
+    let or_empty = |text: &Option<String>| text.clone().unwrap_or_default();
     let (network_mode, endpoints) = networks_from_flags(flags)?;
     let Mounts { binds, volumes, mounts, tmpfs } = into_anyhow(mounts_from_flags(flags))?;
     let config = Config {
-        hostname: text(&flags.hostname),
-        domainname: text(&flags.domainname),
-        user: text(&flags.user),
+        hostname: or_empty(&flags.hostname),
+        domainname: or_empty(&flags.domainname),
+        user: or_empty(&flags.user),
         attach_stdin: attached_streams.stdin,
         attach_stdout: attached_streams.stdout,
         attach_stderr: attached_streams.stderr,
@@ -54,7 +54,7 @@ pub(crate) fn create_request_from_flags(
         healthcheck: into_anyhow(flags.health.to_health_check())?.map(to_docker_health_config),
         image: image.clone(),
         volumes: Some(volumes),
-        working_dir: text(&flags.workdir),
+        working_dir: or_empty(&flags.workdir),
         entrypoint: flags.entrypoint.as_ref().map(|program| match program.is_empty() {
             true => Vec::new(),
             false => vec![program.clone()],

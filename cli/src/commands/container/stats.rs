@@ -24,11 +24,11 @@ pub(crate) fn show_container_stats(node: &Node, args: &Stats) -> Result<i32> {
     loop {
         std::thread::sleep(SAMPLE_INTERVAL);
         let current_samples = collect_stats_samples(&runtime, args)?;
-        let previous_sample =
+        let find_previous_sample =
             |sample: &StatsSample| previous_samples.iter().find(|previous_sample| previous_sample.id == sample.id);
         let rows = current_samples
             .iter()
-            .map(|sample| stats_table_row(sample, previous_sample(sample), args.no_trunc))
+            .map(|sample| stats_table_row(sample, find_previous_sample(sample), args.no_trunc))
             .collect();
         if !args.no_stream {
             output::clear_for_redraw(args.format.as_deref())?;

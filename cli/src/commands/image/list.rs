@@ -51,18 +51,18 @@ const NONE: &str = "<none>";
 fn image_display_names(image: &Summary) -> Vec<ImageDisplayName<'_>> {
     let digests: Vec<(&str, &str)> =
         image.repo_digests.iter().flatten().filter_map(|name| name.split_once('@')).collect();
-    let digest =
+    let find_digest =
         |repository: &str| digests.iter().find(|(name, _)| *name == repository).map_or(NONE, |(_, digest)| digest);
     let repo_tag_pairs = image.repo_tags.iter().flatten().filter_map(|name| name.rsplit_once(':'));
     let names: Vec<ImageDisplayName<'_>> = repo_tag_pairs
-        .map(|(repository, tag)| ImageDisplayName { repository, tag, digest: digest(repository) })
+        .map(|(repository, tag)| ImageDisplayName { repository, tag, digest: find_digest(repository) })
         .collect();
     if !names.is_empty() {
         return names;
     }
     // The image was pulled by digest, or its tag moved to another image.
     let repository = digests.first().map_or(NONE, |(repository, _)| repository);
-    vec![ImageDisplayName { repository, tag: NONE, digest: digest(repository) }]
+    vec![ImageDisplayName { repository, tag: NONE, digest: find_digest(repository) }]
 }
 
 /// An image as `system df` lists it, by the first of its names.

@@ -21,7 +21,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     container.args.clone_from(&args.args);
     let networks =
         args.network_add.iter().map(|network| spec::to_network_attachment(network).map_err(|error| anyhow!(error)));
-    let addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let format_addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     let mut container_labels = build_key_value_change(&args.container_label_rm, &args.container_label_add);
     container_labels.added.extend(relabel::to_container_labels(&args.mount_add));
     Ok(Edit {
@@ -44,7 +44,7 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
             added: env::merge_env_files_and_flags(&[], &args.env_add).map_err(|error| anyhow!(error))?,
         },
         groups: build_list_change(&args.group_rm, &args.group_add),
-        dns_nameservers: Change { removed: addresses(&args.dns_rm), added: addresses(&args.dns_add) },
+        dns_nameservers: Change { removed: format_addresses(&args.dns_rm), added: format_addresses(&args.dns_add) },
         dns_search: build_list_change(&args.dns_search_rm, &args.dns_search_add),
         dns_options: build_list_change(&args.dns_option_rm, &args.dns_option_add),
         hosts: Change {

@@ -387,17 +387,17 @@ fn write_log_driver(text: &mut String, driver: Option<&Driver>) -> std::fmt::Res
 
 fn write_health_check(text: &mut String, health_check: Option<&HealthConfig>) -> std::fmt::Result {
     let Some(health_check) = health_check else { return Ok(()) };
-    let time = |time: Option<i64>| duration::display(time.unwrap_or_default());
+    let format_duration = |time: Option<i64>| duration::display(time.unwrap_or_default());
     writeln!(
         text,
         " Healthcheck:\n  Interval = {}\n  Retries = {}\n  StartPeriod =\t{}\n  Timeout =\t{}",
-        time(health_check.interval),
+        format_duration(health_check.interval),
         health_check.retries.unwrap_or_default(),
-        time(health_check.start_period),
-        time(health_check.timeout),
+        format_duration(health_check.start_period),
+        format_duration(health_check.timeout),
     )?;
     if health_check.start_interval.is_some() {
-        writeln!(text, "  StartInterval =\t{}", time(health_check.start_interval))?;
+        writeln!(text, "  StartInterval =\t{}", format_duration(health_check.start_interval))?;
     }
     let Some(test_command) = &health_check.test else { return Ok(()) };
     writeln!(text, "  Tests:")?;
@@ -471,12 +471,12 @@ fn write_volume_backups(text: &mut String, backups: &[VolumeBackup]) -> std::fmt
 
 fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> std::fmt::Result {
     writeln!(text, "Resources:")?;
-    let section = |text: &mut String, title: &str, section: Option<&Amounts>| {
+    let write_section = |text: &mut String, title: &str, amounts: Option<&Amounts>| {
         let keep_positive = |amount: Option<i64>| amount.filter(|amount| *amount > 0);
-        let cpus = keep_positive(section.and_then(|section| section.nano_cpus));
-        let memory = keep_positive(section.and_then(|section| section.memory_bytes));
-        let pids = keep_positive(section.and_then(|section| section.pids));
-        let generic_resources = section.and_then(|section| section.generic_resources.as_deref());
+        let cpus = keep_positive(amounts.and_then(|amounts| amounts.nano_cpus));
+        let memory = keep_positive(amounts.and_then(|amounts| amounts.memory_bytes));
+        let pids = keep_positive(amounts.and_then(|amounts| amounts.pids));
+        let generic_resources = amounts.and_then(|amounts| amounts.generic_resources.as_deref());
         if cpus.is_some() || memory.is_some() || pids.is_some() || generic_resources.is_some() {
             writeln!(text, " {title}:")?;
         }
@@ -494,8 +494,8 @@ fn write_resources(text: &mut String, requirements: &ResourceRequirements) -> st
         }
         Ok(())
     };
-    section(text, "Reservations", requirements.reservations.as_ref())?;
-    section(text, "Limits", requirements.limits.as_ref())?;
+    write_section(text, "Reservations", requirements.reservations.as_ref())?;
+    write_section(text, "Limits", requirements.limits.as_ref())?;
     let format_size = |bytes: i64| if bytes < 0 { "unlimited".to_owned() } else { human::binary_size(bytes as f64) };
     let swap_settings = [
         ("Memory swap", json!(requirements.swap_bytes.map(format_size))),

@@ -67,7 +67,7 @@ pub(super) fn print_history(node: &Node, args: &History) -> Result<i32> {
 fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> Value {
     let ReleaseOptions { message, account: deployed_by, rollback_to, .. } = release.options.clone().unwrap_or_default();
     let fit_column = |text: String| if should_truncate { human::ellipsis(&text, COLUMN_WIDTH_MAX) } else { text };
-    let time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
+    let format_time = |nanoseconds| timestamp(nanoseconds).map(|time| human::rfc3339(Some(time))).unwrap_or_default();
     let (rollback_to, error) =
         ((rollback_to != 0).then(|| rollback_to.to_string()), describe_release_failures(release));
     let rollback_note = rollback_to.as_ref().map(|number| format!("Rollback to {number}")).unwrap_or_default();
@@ -78,8 +78,8 @@ fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> 
         "ID": release.id,
         "Number": release.number.to_string(),
         "CreatedSince": human::format_time_ago(timestamp(release.started_at_ns).unwrap_or_default(), Timestamp::now()),
-        "CreatedAt": time(release.started_at_ns),
-        "EndedAt": time(release.ended_at_ns),
+        "CreatedAt": format_time(release.started_at_ns),
+        "EndedAt": format_time(release.ended_at_ns),
         "Result": release_state_name(release.state()),
         "Account": deployed_by,
         "Images": fit_column(list_images(release, should_truncate).join(",")),

@@ -123,12 +123,12 @@ fn describe_rollout(parallelism: Option<u64>, order: Option<&str>) -> String {
 
 /// The diff of a change: one line for each removed or added value.
 fn format_diff_lines(change: &Change) -> Vec<String> {
-    let items = |value: &Value| match value {
+    let to_items = |value: &Value| match value {
         Value::Null => Vec::new(),
         Value::Array(items) => items.clone(),
         value => vec![value.clone()],
     };
-    let (old_values, new_values) = (items(&change.before), items(&change.after));
+    let (old_values, new_values) = (to_items(&change.before), to_items(&change.after));
     let format_line = |sign: char, value: &Value| match value {
         Value::String(text) => format!("{sign} {}: {text}", change.field),
         value => format!("{sign} {}: {value}", change.field),

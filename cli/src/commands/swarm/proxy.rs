@@ -42,17 +42,17 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
 /// The proxy options that the flags change; `None` if no such flag was given.
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
     // CDNs publish their networks one per line, and Traefik separates them with commas.
-    let option_list = |values: &[String]| {
+    let to_option_list = |values: &[String]| {
         let split_values =
             values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
         (!values.is_empty()).then(|| ProxyOptionList { values: split_values.map(str::to_owned).collect() })
     };
     let options_change = ProxyOptionsChange {
-        trusted_from: option_list(&flags.proxy_trusted_from),
+        trusted_from: to_option_list(&flags.proxy_trusted_from),
         client_ip_header: flags.proxy_client_ip_header.clone(),
         health_path: flags.proxy_health_path.clone(),
         fallback_cert_secret: flags.proxy_fallback_cert.clone(),
-        dns_solvers: option_list(&flags.acme_dns),
+        dns_solvers: to_option_list(&flags.acme_dns),
         eab_secret: flags.acme_eab.clone(),
     };
     if options_change

@@ -297,9 +297,9 @@ impl Feed {
                         .collect::<Vec<_>>(),
                 )
             });
-            let previous = std::mem::replace(&mut samples, sample_future.await??);
+            let previous_samples = std::mem::replace(&mut samples, sample_future.await??);
             let compute_usage = |sample: &StatsSample| {
-                let previous = previous.iter().find(|previous| previous.id == sample.id)?;
+                let previous = previous_samples.iter().find(|previous| previous.id == sample.id)?;
                 Some((sample.id.clone(), Usage::from_row(&stats::stats_table_row(sample, Some(previous), false))))
             };
             self.send_usages_if_changed(&mut previous_usages, samples.iter().filter_map(compute_usage).collect()).await;
@@ -355,10 +355,10 @@ impl Feed {
             ReadServiceLogs { follow: true, tail: Some(u64::from(LOG_TAIL_LINES)), ..ReadServiceLogs::default() };
         let mut log_output = swarm.service_logs(&object.id, &request).await?.ready_chunks(BATCH_MAX);
         let mut task_name_cache = BTreeMap::new();
-        while let Some(log_output) = log_output.next().await {
+        while let Some(batch) = log_output.next().await {
             let mut lines = Vec::new();
-            for log_output in log_output {
-                lines.push(match log_output? {
+            for output in batch {
+                lines.push(match output? {
                     ServiceLog::Line(line) if object.view == View::Services => {
                         format!(
                             "{} | {}",

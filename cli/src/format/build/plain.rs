@@ -52,7 +52,7 @@ fn should_print_counter(counter: &StepCount, last_printed: Option<&StepCount>) -
     let Some(last_printed) = last_printed else { return true };
     let increase = counter.current.saturating_sub(last_printed.current) as f64;
     let elapsed_seconds =
-        last_printed.at.zip(counter.at).map(|(last_printed, now)| seconds(last_printed, now)).unwrap_or_default();
+        last_printed.at.zip(counter.at).map(|(printed_at, now)| seconds(printed_at, now)).unwrap_or_default();
     let exceeds_threshold =
         increase >= COUNTER_STEP_FRACTION * counter.total as f64 || elapsed_seconds >= COUNTER_INTERVAL_SECONDS;
     last_printed.completed.is_none() && (counter.completed.is_some() || (increase > 0.0 && exceeds_threshold))

@@ -293,11 +293,11 @@ pub(crate) fn compute_limits_update(current: &Limits, spec: &TaskSpec) -> Option
     };
     let cpus = new_value_if_changed(current.nano_cpus, desired.nano_cpus, 0);
     // Swap follows memory: without a memory limit there is no swap limit.
-    let memory = |limits: &Limits| match limits.cgroup.memory {
+    let memory_and_swap = |limits: &Limits| match limits.cgroup.memory {
         None | Some(i64::MAX) => (i64::MAX, Some(-1)),
         Some(memory) => (memory, limits.cgroup.memory_swap),
     };
-    let memory = Some(memory(&desired)).filter(|desired| *desired != memory(current));
+    let memory = Some(memory_and_swap(&desired)).filter(|desired| *desired != memory_and_swap(current));
     let limits = Limits {
         nano_cpus: cpus.filter(|cpus| *cpus > 0),
         cgroup: CgroupLimits {

@@ -59,8 +59,8 @@ impl Client {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let cached_account = lock(&self.session).clone().filter(|(cached_account, _)| cached_account == account);
-        let session = match cached_account {
+        let cached_session = lock(&self.session).clone().filter(|(cached_account, _)| cached_account == account);
+        let session = match cached_session {
             Some((_, session)) => session,
             None => {
                 let (key, directory) = (account.key_der.clone().into(), account.server.directory.clone());

@@ -353,7 +353,7 @@ impl Controller for TaskController {
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
                 observation.error = observation.error.or_else(first_denial);
             } else if observation.healthy == Some(false) {
-                observation.health_output.extend(first_denial().map(|first_denial| format!(" ({first_denial})")));
+                observation.health_output.extend(first_denial().map(|denial| format!(" ({denial})")));
             }
             Ok(ContainerObservation { hooks_left, ..observation })
         });

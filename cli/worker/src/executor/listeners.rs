@@ -25,10 +25,10 @@ const MAX_REPORTED_PORTS: usize = 200;
 /// desired network state, `intent`. Returns the ports of processes that listen only on loopback, which now get no traffic.
 pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
     let previous_intent = {
-        let mut previous_state = executor.lock_networks();
+        let mut network_state = executor.lock_networks();
         // If a host process occupied a published port last time, ignore the previous state so that all ports are reserved again. That
         // process may have exited since.
-        previous_state.reserved_intent.replace(intent.clone()).filter(|_| previous_state.listened.is_empty())
+        network_state.reserved_intent.replace(intent.clone()).filter(|_| network_state.listened.is_empty())
     };
     let ports_in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
     // Find the busy ports that a service publishes on a loopback address. For these, even a host process that listens only on loopback is a
@@ -46,8 +46,8 @@ pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeInte
             is_listened_on(*port, *protocol, on_loopback.contains(protocol_and_port))
         });
     remove_conflicting_ports(intent, &conflicting_ports);
-    let previous_state = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
-    for (protocol, port) in conflicting_ports.difference(&previous_state) {
+    let previous_ports = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
+    for (protocol, port) in conflicting_ports.difference(&previous_ports) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
@@ -110,9 +110,9 @@ pub(super) fn listening_ports_to_report(executor: &ExecutorState) -> Vec<Listene
     }
     let remaining_capacity = MAX_REPORTED_PORTS.saturating_sub(reported_ports.len());
     reported_ports.extend(standalone_ports.into_iter().take(remaining_capacity));
-    let port =
+    let to_listened_port =
         |(protocol, port): Port| ListenedPort { protocol: to_api_protocol(protocol).into(), port: u32::from(port) };
-    reported_ports.into_iter().map(port).collect()
+    reported_ports.into_iter().map(to_listened_port).collect()
 }
 
 /// Whether the ports of standalone containers have changed since the last report.

@@ -163,7 +163,7 @@ pub(super) fn reconcile_node_local_networks(
     }
     let missing_networks = node_local
         .into_iter()
-        .filter(|node_local| !local_networks.iter().any(|network| network.id.as_str() == node_local.id.as_str()));
+        .filter(|assigned_network| !local_networks.iter().any(|network| network.id.as_str() == assigned_network.id.as_str()));
     let create_local_network = |network: &AssignedNetwork| -> Result<(), String> {
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()

@@ -239,7 +239,7 @@ fn marker_age(path: &Path, modified_at: SystemTime) -> Duration {
 /// Reads the marker files in `marker_dir` and returns the state of each IP address lease. Skips leases whose container is still being
 /// created.
 fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&str>) -> BTreeMap<Lease, LeaseState> {
-    let lease_state = |entry: std::fs::DirEntry| {
+    let read_lease = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let (container, network) = name
             .split_once('.')
@@ -281,7 +281,7 @@ fn scan_leases(marker_dir: &Path, runtime: &Runtime, container_filter: Option<&s
         };
         Some((Lease { container: container.to_owned(), network: network.to_owned() }, lease_state))
     };
-    std::fs::read_dir(marker_dir).into_iter().flatten().flatten().filter_map(lease_state).collect()
+    std::fs::read_dir(marker_dir).into_iter().flatten().flatten().filter_map(read_lease).collect()
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ pub(crate) fn parse_create_request(net: &Net, name: Option<&str>, request: &Crea
         .try_for_each(|(name, value)| reject_if_set(name, value))?;
     reject_unsupported_fields(&host)?;
     validate::validate_request(request)?;
-    let none_if_empty = |none_if_empty: &str| (!none_if_empty.is_empty()).then(|| none_if_empty.to_owned());
+    let none_if_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let (network_mode, endpoints) = networks::parse_network_mode_and_endpoints(request)?;
     let config = ContainerConfig {
         image: requested_config.image.clone(),

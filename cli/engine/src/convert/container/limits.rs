@@ -55,7 +55,7 @@ fn to_runtime_limits(resources: &Resources) -> Limits {
     let none_if_zero = |value: Option<i64>| value.filter(|value| *value != 0);
     let to_positive_u64 =
         |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok()).filter(|value| *value != 0);
-    let text = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
+    let none_if_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let cgroup = CgroupLimits {
         memory: none_if_zero(resources.memory),
         memory_reservation: none_if_zero(resources.memory_reservation),
@@ -65,8 +65,8 @@ fn to_runtime_limits(resources: &Resources) -> Limits {
         cpu_rt_period: to_positive_u64(resources.cpu_realtime_period),
         cpu_rt_runtime: to_positive_u64(resources.cpu_realtime_runtime),
         cpu_shares: to_positive_u64(resources.cpu_shares),
-        cpuset_cpus: text(&resources.cpuset_cpus),
-        cpuset_mems: text(&resources.cpuset_mems),
+        cpuset_cpus: none_if_empty(&resources.cpuset_cpus),
+        cpuset_mems: none_if_empty(&resources.cpuset_mems),
         pids: none_if_zero(resources.pids_limit.flatten()),
         blkio_weight: resources.blkio_weight.filter(|weight| *weight != 0),
         oom_kill_disable: resources.oom_kill_disable.flatten().unwrap_or(false),

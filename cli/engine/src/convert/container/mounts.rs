@@ -79,10 +79,10 @@ pub(crate) fn to_host_config(mounts: &[RuntimeMount]) -> HostConfig {
 pub(crate) fn to_task_host_config(mounts: &[RuntimeMount]) -> HostConfig {
     let convert_mount = |runtime_mount: &RuntimeMount| {
         let spec = mount::from_runtime_mount(runtime_mount);
-        let tmpfs_option =
+        let find_tmpfs_option =
             |name: &str| spec.tmpfs_options.split(',').find_map(|tmpfs_option| tmpfs_option.strip_prefix(name));
-        let tmpfs_size = tmpfs_option("size=").and_then(|size| size.parse().ok());
-        let tmpfs_mode = tmpfs_option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
+        let tmpfs_size = find_tmpfs_option("size=").and_then(|size| size.parse().ok());
+        let tmpfs_mode = find_tmpfs_option("mode=").and_then(|mode| u32::from_str_radix(mode, 8).ok());
         to_docker(&MountSpec { tmpfs_size, tmpfs_mode, ..spec })
     };
     HostConfig {
@@ -171,22 +171,22 @@ pub(crate) fn parse_docker_mount(docker_mount: &Mount) -> Result<MountSpec> {
     let volume_options = docker_mount.volume_options.clone().unwrap_or_default();
     let image_options = docker_mount.image_options.clone().unwrap_or_default();
     let tmpfs_options = docker_mount.tmpfs_options.clone().unwrap_or_default();
-    for other in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
-        reject_unknown_fields(other)?;
+    for unknown_fields in [&bind_options.other, &volume_options.other, &image_options.other, &tmpfs_options.other] {
+        reject_unknown_fields(unknown_fields)?;
     }
-    for (options_field, other) in [
+    for (options_field, options_kind) in [
         ("BindOptions", Kind::Bind),
         ("VolumeOptions", Kind::Volume),
         ("ImageOptions", Kind::Image),
         ("TmpfsOptions", Kind::Tmpfs),
     ] {
-        let unset_check = match other {
+        let unset_check = match options_kind {
             Kind::Bind => reject_if_set(options_field, &docker_mount.bind_options),
             Kind::Volume => reject_if_set(options_field, &docker_mount.volume_options),
             Kind::Image => reject_if_set(options_field, &docker_mount.image_options),
             Kind::Tmpfs => reject_if_set(options_field, &docker_mount.tmpfs_options),
         };
-        if other != mount_kind && unset_check.is_err() {
+        if options_kind != mount_kind && unset_check.is_err() {
             let message = format!(
                 "invalid mount config for type \"{}\": field {options_field} must not be specified",
                 mount_kind.name()
@@ -278,7 +278,7 @@ pub fn parse_bind_with(text: &str, resolve_host_path: impl Fn(&str) -> String) -
         count_options(&["nocopy"]),
     ]
     .iter()
-    .any(|count_options| *count_options > 1)
+    .any(|count| *count > 1)
     {
         return Err(invalid_spec_error(&format!("invalid mode: {options}")));
     }

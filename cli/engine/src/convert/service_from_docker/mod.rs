@@ -108,17 +108,17 @@ pub(crate) fn merge_spec(spec: &mut ServiceSpec, docker_settings: &docker::Servi
     if let Some(mode) = to_proto_mode(&docker_settings.mode)? {
         spec.mode = Some(mode);
     }
-    if let Some(docker_settings) = &docker_settings.schedule {
-        merge_schedule(spec.schedule.get_or_insert_default(), docker_settings)?;
+    if let Some(schedule) = &docker_settings.schedule {
+        merge_schedule(spec.schedule.get_or_insert_default(), schedule)?;
     }
-    if let Some(docker_settings) = &docker_settings.update_config {
-        merge_update_config(&mut spec.update, docker_settings, true)?;
+    if let Some(update_config) = &docker_settings.update_config {
+        merge_update_config(&mut spec.update, update_config, true)?;
     }
-    if let Some(docker_settings) = &docker_settings.rollback_config {
-        merge_update_config(&mut spec.rollback, docker_settings, false)?;
+    if let Some(rollback_config) = &docker_settings.rollback_config {
+        merge_update_config(&mut spec.rollback, rollback_config, false)?;
     }
-    if let Some(docker_settings) = &docker_settings.autoscale {
-        merge_autoscale(&mut spec.autoscale, docker_settings);
+    if let Some(autoscale) = &docker_settings.autoscale {
+        merge_autoscale(&mut spec.autoscale, autoscale);
     }
     set_if_some(&mut spec.rebalance, docker_settings.rebalance.as_ref());
     set_if_some(&mut spec.rebalance_parallelism, docker_settings.rebalance_parallelism.as_ref());
@@ -405,20 +405,20 @@ fn merge_task_spec(task: &mut TaskSpec, docker_settings: &docker::TaskSpec) -> R
         task.container.get_or_insert_default(),
         &docker_settings.container_spec.clone().unwrap_or_default(),
     )?;
-    if let Some(docker_settings) = &docker_settings.resources {
-        merge_resources(task.resources.get_or_insert_default(), docker_settings)?;
+    if let Some(docker_resources) = &docker_settings.resources {
+        merge_resources(task.resources.get_or_insert_default(), docker_resources)?;
     }
-    if let Some(docker_settings) = &docker_settings.restart_policy {
-        merge_restart_policy(task.restart.get_or_insert_default(), docker_settings)?;
+    if let Some(docker_policy) = &docker_settings.restart_policy {
+        merge_restart_policy(task.restart.get_or_insert_default(), docker_policy)?;
     }
-    if let Some(docker_settings) = &docker_settings.placement {
-        merge_placement(task.placement.get_or_insert_default(), docker_settings);
+    if let Some(docker_placement) = &docker_settings.placement {
+        merge_placement(task.placement.get_or_insert_default(), docker_placement);
     }
-    if let Some(docker_settings) = &docker_settings.log_driver {
-        let is_unset = docker_settings.name.as_deref() == Some("")
-            && docker_settings.options.as_ref().is_none_or(|it| it.is_empty());
+    if let Some(docker_driver) = &docker_settings.log_driver {
+        let is_unset = docker_driver.name.as_deref() == Some("")
+            && docker_driver.options.as_ref().is_none_or(|options| options.is_empty());
         task.log_driver =
-            (!is_unset).then(|| to_proto_log_driver(&merge_log_driver(task.log_driver.as_ref(), docker_settings)));
+            (!is_unset).then(|| to_proto_log_driver(&merge_log_driver(task.log_driver.as_ref(), docker_driver)));
     }
     set_if_some(&mut task.single, docker_settings.single.as_ref());
     task.stop_drain_ns = docker_settings.stop_drain.or(task.stop_drain_ns);
@@ -450,18 +450,18 @@ fn merge_resources(
     requirements: &mut ResourceRequirements,
     docker_resources: &docker::ResourceRequirements,
 ) -> Result<()> {
-    if let Some(docker_resources) = &docker_resources.limits {
-        limits::check_memory(docker_resources.memory_bytes)?;
-        if docker_resources.pids.is_some_and(|pids| pids < 0) {
+    if let Some(docker_limits) = &docker_resources.limits {
+        limits::check_memory(docker_limits.memory_bytes)?;
+        if docker_limits.pids.is_some_and(|pids| pids < 0) {
             return Err(Error::bad_argument("--limit-pids cannot be negative"));
         }
-        reject_if_present("GenericResources", docker_resources.generic_resources.as_ref())?;
-        merge_resource_amounts(&mut requirements.limits, docker_resources);
-        set_if_some(&mut requirements.limit_pids, docker_resources.pids.as_ref());
+        reject_if_present("GenericResources", docker_limits.generic_resources.as_ref())?;
+        merge_resource_amounts(&mut requirements.limits, docker_limits);
+        set_if_some(&mut requirements.limit_pids, docker_limits.pids.as_ref());
     }
-    if let Some(docker_resources) = &docker_resources.reservations {
-        merge_resource_amounts(&mut requirements.reservations, docker_resources);
-        if let Some(resources) = &docker_resources.generic_resources {
+    if let Some(docker_reservations) = &docker_resources.reservations {
+        merge_resource_amounts(&mut requirements.reservations, docker_reservations);
+        if let Some(resources) = &docker_reservations.generic_resources {
             requirements.reservations.get_or_insert_default().generic =
                 generic_resources::parse_reservations(resources)?;
         }
@@ -505,11 +505,11 @@ fn merge_placement(placement: &mut Placement, requested: &docker::Placement) {
         (placement.spread, placement.affinities) = split_preferences(requested);
     }
     if let Some(platforms) = &requested.platforms {
-        let platform = |platform: &docker::Platform| Platform {
+        let to_proto_platform = |platform: &docker::Platform| Platform {
             architecture: platform.architecture.clone().unwrap_or_default(),
             os: platform.os.clone().unwrap_or_default(),
         };
-        placement.platforms = platforms.iter().map(platform).collect();
+        placement.platforms = platforms.iter().map(to_proto_platform).collect();
     }
 }
 
@@ -518,7 +518,7 @@ pub(crate) fn split_preferences(preferences: &[docker::Preference]) -> (Vec<Stri
     let spread_preferences = preferences.iter().filter_map(|preference| preference.spread.as_ref());
     let affinities = preferences.iter().filter_map(|preference| preference.affinity.as_ref());
     (
-        spread_preferences.map(|spread_preferences| spread_preferences.spread_descriptor.clone()).collect(),
+        spread_preferences.map(|spread| spread.spread_descriptor.clone()).collect(),
         affinities.map(|affinity| Affinity { service: affinity.service.clone(), weight: affinity.weight }).collect(),
     )
 }
