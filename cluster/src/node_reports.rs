@@ -51,8 +51,8 @@ impl NodeReports {
         let health = health.map(bounded);
         let mut health_reports = self.lock();
         // A delayed heartbeat makes the node's clock look slow, so of the last two measured offsets, use the one closer to zero.
-        let previous_sample = health_reports.get(node).filter(|report| report.health.is_some());
-        let previous_sample = previous_sample.map_or(offset_sample_ns, |report| report.last_clock_sample_ns);
+        let previous_report = health_reports.get(node).filter(|report| report.health.is_some());
+        let previous_sample = previous_report.map_or(offset_sample_ns, |report| report.last_clock_sample_ns);
         let clock_offset_ns = std::cmp::min_by_key(previous_sample, offset_sample_ns, |offset| offset.abs());
         health_reports.insert(
             node.clone(),

@@ -256,7 +256,7 @@ enum CommitOutcome {
 
 /// The tasks that the actions create or update, with their new states.
 fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskState)> {
-    let task = |action: &StoreAction| match action.action.as_ref()? {
+    let task_id_and_state = |action: &StoreAction| match action.action.as_ref()? {
         store_action::Action::Create(Object { object: Some(object::Object::Task(task)), .. })
         | store_action::Action::Update(Object { object: Some(object::Object::Task(task)), .. }) => {
             let state = task.status.as_ref().map_or(api::TaskState::New, api::TaskStatus::state);
@@ -264,7 +264,7 @@ fn task_states_in_actions(actions: &[StoreAction]) -> Vec<(String, api::TaskStat
         }
         _ => None,
     };
-    actions.iter().filter_map(task).collect()
+    actions.iter().filter_map(task_id_and_state).collect()
 }
 
 /// Resubmits a transaction until its outcome is known. Running the reconciler again before that could get both decisions applied.

@@ -32,7 +32,7 @@ impl UsageSampler {
     /// The usage of these tasks since their previous sample. Tasks sampled for the first time are omitted.
     pub(super) async fn sample_task_usage(&mut self, tasks: &[String]) -> Vec<TaskUsage> {
         let requested_ids: BTreeSet<&str> = tasks.iter().map(String::as_str).collect();
-        self.last.retain(|local_tasks, _| requested_ids.contains(local_tasks.as_str()));
+        self.last.retain(|task_id, _| requested_ids.contains(task_id.as_str()));
         let local_tasks: Vec<_> = tasks.iter().filter_map(|id| self.local.get(id)).collect();
         let (mut samples, mut task_usages) = (Vec::new(), Vec::new());
         let collect_samples = async {
@@ -50,10 +50,10 @@ impl UsageSampler {
                 continue;
             };
             let elapsed_ms = now.saturating_duration_since(previous_time).as_millis().max(1);
-            let measured_usage = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / elapsed_ms;
+            let cpu_rate = u128::from(usage.cpu_ns.saturating_sub(cpu_ns)) * 1000 / elapsed_ms;
             task_usages.push(TaskUsage {
                 task_id: task.id.to_string(),
-                nano_cpus: u64::try_from(measured_usage).unwrap_or(u64::MAX),
+                nano_cpus: u64::try_from(cpu_rate).unwrap_or(u64::MAX),
                 memory_bytes: usage.memory_bytes,
                 received_bytes: usage.received_bytes,
                 sent_bytes: usage.sent_bytes,

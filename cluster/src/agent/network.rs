@@ -131,8 +131,8 @@ pub(super) async fn reconcile_data_plane(
             // No task may join a network that is about to be removed.
             let retained_networks: BTreeSet<&NetworkId> =
                 latest_state.network.tables.networks.iter().map(|it| &it.id).collect();
-            data_plane.send_if_modified(|data_plane| {
-                data_plane.networks.retain(|id| retained_networks.contains(id));
+            data_plane.send_if_modified(|status| {
+                status.networks.retain(|id| retained_networks.contains(id));
                 // Do not notify: no task waits for a network's removal.
                 false
             });
@@ -163,11 +163,11 @@ pub(super) async fn reconcile_data_plane(
                             error: None,
                             applied: assignment_set,
                         };
-                        data_plane.send_if_modified(|data_plane| {
+                        data_plane.send_if_modified(|status| {
                             let applied_set =
-                                if no_new_failure { new_status.applied.clone() } else { data_plane.applied.clone() };
+                                if no_new_failure { new_status.applied.clone() } else { status.applied.clone() };
                             let new_status = DataPlaneStatus { applied: applied_set, ..new_status.clone() };
-                            std::mem::replace(data_plane, new_status.clone()) != new_status
+                            std::mem::replace(status, new_status.clone()) != new_status
                         });
                         retry_delay = if failure.is_some() { (retry_delay * 2).min(RETRY_MAX) } else { RETRY_MIN };
                         previous_error = failure;
@@ -176,9 +176,9 @@ pub(super) async fn reconcile_data_plane(
                     Err(error) => {
                         tracing::warn!(%error, "the node's networks could not be configured");
                         let failure = Some(error.to_string());
-                        data_plane.send_if_modified(|data_plane| {
-                            let is_modified = data_plane.error != failure;
-                            data_plane.error = failure;
+                        data_plane.send_if_modified(|status| {
+                            let is_modified = status.error != failure;
+                            status.error = failure;
                             is_modified
                         });
                         retry_delay = (retry_delay * 2).min(RETRY_MAX);

@@ -58,8 +58,8 @@ impl SecretCache {
         container: &ContainerSpec,
     ) -> Result<Vec<Arc<AssignedBlob>>, MissingBlob> {
         let cached_secrets = blob_references(container).map(|(kind, reference)| {
-            let cached_secrets = self.0.get(&(reference.blob_id.clone(), reference.version));
-            cached_secrets.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
+            let cached_secret = self.0.get(&(reference.blob_id.clone(), reference.version));
+            cached_secret.cloned().ok_or_else(|| MissingBlob { kind, name: reference.name.clone() })
         });
         cached_secrets.collect()
     }

@@ -273,10 +273,10 @@ fn verify_signed_certificate(
     if certificate.public_key().raw != request.certification_request_info.subject_pki.raw {
         return Err("its certificate is for another key".to_owned());
     }
-    let names = certificate.subject_alternative_name().ok().flatten();
+    let san_extension = certificate.subject_alternative_name().ok().flatten();
     let has_alt_name = |name: &str| {
-        let alt_name = names.iter().flat_map(|names| &names.value.general_names);
-        alt_name.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
+        let alt_names = san_extension.iter().flat_map(|extension| &extension.value.general_names);
+        alt_names.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
     };
     if let Some(missing_name) = super::issue::subject_alt_names(node).iter().find(|name| !has_alt_name(name)) {
         return Err(format!("its certificate lacks the name {missing_name}"));

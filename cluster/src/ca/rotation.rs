@@ -41,14 +41,14 @@ pub(crate) fn requested_root_ca(request: &RotateRoot, now: SystemTime) -> Result
     if request.cert_pem.is_empty() && request.key_pem.is_empty() {
         return root_ca_from_key(new_root(now)?);
     }
-    let text = |pem: &[u8], pem_description: &str| {
+    let pem_to_text = |pem: &[u8], pem_description: &str| {
         let text =
             String::from_utf8(pem.to_vec()).map_err(|_| CaError::GivenRoot(format!("{pem_description} is not PEM")))?;
         let text = text.trim();
         Ok::<_, CaError>(if text.is_empty() { String::new() } else { format!("{text}\n") })
     };
     let supplied_root_ca =
-        RootKey { cert_pem: text(&request.cert_pem, "the certificate")?, key_pem: text(&request.key_pem, "the key")? };
+        RootKey { cert_pem: pem_to_text(&request.cert_pem, "the certificate")?, key_pem: pem_to_text(&request.key_pem, "the key")? };
     match CertificateDer::pem_slice_iter(supplied_root_ca.cert_pem.as_bytes()).filter(Result::is_ok).count() {
         1 => root_ca_from_key(supplied_root_ca),
         count => Err(CaError::GivenRoot(format!("there has to be one certificate in the file, not {count}"))),

@@ -24,15 +24,15 @@ pub(super) fn validate_join_token(cluster: &Cluster, token: &str, now_ns: i64) -
         presented_token.equals_in_constant_time(&tokens.worker),
         presented_token.equals_in_constant_time(&tokens.manager),
     );
-    let limited_token = cluster.limited_tokens.iter().enumerate();
-    let limited_token = limited_token.fold(None, |matched_index, (index, limited_token)| {
+    let indexed_tokens = cluster.limited_tokens.iter().enumerate();
+    let token_index = indexed_tokens.fold(None, |matched_index, (index, limited_token)| {
         if presented_token.equals_in_constant_time(&limited_token.token) { Some(index) } else { matched_index }
     });
     if is_worker_token || is_manager_token {
         let role = if is_manager_token { NodeRole::Manager } else { NodeRole::Worker };
         return Ok(Admission { role, spent: None });
     }
-    let index = limited_token.ok_or(CaError::Token)?;
+    let index = token_index.ok_or(CaError::Token)?;
     let mut updated_cluster = cluster.clone();
     let limited_token = updated_cluster.limited_tokens.get_mut(index).ok_or(CaError::Token)?;
     if is_expired(limited_token, now_ns) {

@@ -56,12 +56,12 @@ pub fn restored_identity(
 ) -> DataIdentity {
     let catalog_entry = item.snapshot.clone().unwrap_or_default();
     let snapshot = Snapshot::parse(&catalog_entry);
-    let prior_identity =
+    let prior_identities =
         || item.replaces.iter().chain(local_identity).filter(|prior_identity| !prior_identity.id.is_empty());
     let data_id = match (item.is_fork, snapshot.is_legacy()) {
         (true, _) => new_id,
         (false, false) => snapshot.data_id(),
-        (false, true) => prior_identity()
+        (false, true) => prior_identities()
             .next()
             .filter(|replaced_identity| replaced_identity.predates_ids)
             .map_or(new_id, |replaced_identity| &replaced_identity.id),
@@ -74,7 +74,7 @@ pub fn restored_identity(
         ..DataIdentity::default()
     };
     inherit_ancestors(&mut identity, &snapshot);
-    prior_identity().for_each(|prior_identity| succeed(&mut identity, prior_identity));
+    prior_identities().for_each(|prior_identity| succeed(&mut identity, prior_identity));
     // Unless the restore is a fork, position the restored volume at the end of the snapshot's backup chain, even if an older snapshot was
     // restored. Its next backup then extends that chain instead of starting a new one.
     let snapshots = snapshots_of(entries, snapshot.volume());
@@ -158,7 +158,7 @@ pub(super) fn position_of(snapshot: &Snapshot<'_>) -> OriginPosition {
 /// in that chain, it keeps that position.
 pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
     let chain_positions = &mut identity.positions;
-    let existing_position = chain_positions
+    let existing_index = chain_positions
         .iter()
         .position(|existing_position| existing_position.origin == position.origin)
         .map(|index| chain_positions.remove(index));
@@ -170,7 +170,7 @@ pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
         );
     }
     chain_positions.push(
-        existing_position
+        existing_index
             .filter(|existing_position| existing_position.sequence > position.sequence)
             .unwrap_or(position),
     );

@@ -13,11 +13,11 @@ const TOLERANCE_NS: i64 = 60 * SECOND_NS;
 
 /// Returns a correcting update for each object whose last write has a timestamp in the future.
 pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<Item = StoreAction> {
-    let error_ns = move |meta: Option<Meta>| {
+    let clock_error_ns = move |meta: Option<Meta>| {
         Some(meta?.updated_at_ns.saturating_sub(now_ns)).filter(|error_ns| *error_ns > TOLERANCE_NS)
     };
     let certificate_updates = view.route_certificates().values().filter_map(move |record| {
-        let error_ns = error_ns(record.meta)?;
+        let error_ns = clock_error_ns(record.meta)?;
         // If a renewal was due only because of the wrong clock, drop its back-off here, because no further attempt would clear its error.
         let needs_no_renewal = record.renew_at_ns > now_ns
             && AcmeSettings::from_view(view).is_some_and(|settings| settings.server.directory == record.issuer);
@@ -31,7 +31,7 @@ pub(super) fn correct_future_dates(view: &View, now_ns: i64) -> impl Iterator<It
     });
     let accounts = view.route_authorities().values().filter(|account| account.backoff.is_some());
     certificate_updates.chain(accounts.filter_map(move |account| {
-        let backoff = shift_backoff(account.backoff.as_ref(), error_ns(account.meta)?);
+        let backoff = shift_backoff(account.backoff.as_ref(), clock_error_ns(account.meta)?);
         Some(update(RouteAuthority { backoff, ..RouteAuthority::clone(account) }))
     }))
 }

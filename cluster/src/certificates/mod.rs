@@ -82,7 +82,7 @@ pub(crate) fn entries(record: &RouteCertificate) -> Vec<Entry> {
     let mut entries = Vec::from_iter(to_certificate(&record.chain_pem, &record.key_pem).map(Entry::Certificate));
     if !record.challenge_token.is_empty() {
         let response = match to_certificate(&record.challenge_cert_pem, &record.challenge_key_pem) {
-            Some(to_certificate) => ChallengeResponse::TlsAlpn(to_certificate),
+            Some(certificate) => ChallengeResponse::TlsAlpn(certificate),
             None => ChallengeResponse::Http {
                 token: record.challenge_token.clone(),
                 key_authorization: record.challenge_key_authorization.clone(),

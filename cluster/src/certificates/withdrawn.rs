@@ -31,10 +31,10 @@ pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
         acme_certificates.filter_map(|entry| Some((key_digest(&entry.chain_pem)?, entry.expires_at_ns))).collect();
     // When expiring `WithdrawnKey` records, use a time no later than the served certificate's `notBefore` date. The certificate's issuer
     // set that date, so it limits early deletion if the local clock runs ahead.
-    let now_ns = served_certificate.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
+    let trusted_time_ns = served_certificate.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
     let outdated_records = view
         .records::<WithdrawnKey>()
-        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < now_ns && !expiry_by_key.contains_key(*key))
+        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < trusted_time_ns && !expiry_by_key.contains_key(*key))
         .map(|(key, _)| remove_record::<WithdrawnKey>(key));
     let mut actions = Vec::from_iter(outdated_records.take(TRANSACTION_ACTIONS_MAX / 2));
     for (key, expires_at_ns) in expiry_by_key {

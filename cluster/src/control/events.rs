@@ -174,8 +174,8 @@ impl EventFilter {
         tracker: Option<&mut ConvergenceTracker>,
     ) -> EventBatch {
         let mut events = Vec::new();
-        for recent_events in self.event_logs(view) {
-            let Some(recent_events) = recent_events.keys_changed_since(version) else {
+        for event_log in self.event_logs(view) {
+            let Some(recent_events) = event_log.keys_changed_since(version) else {
                 return EventBatch { events: Vec::new(), notice: EVENTS_LOST_NOTICE.to_owned() };
             };
             events.extend(recent_events.filter(|event| self.matches_event(view, event)).cloned());

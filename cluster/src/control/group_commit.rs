@@ -158,7 +158,7 @@ impl ControlService {
     ) -> Result<T, Error> {
         let needs_allocation_lock = scope == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
-        let mut decide = |view: &View| {
+        let mut decide_on_view = |view: &View| {
             if let Some(response) = view.cached_response(&request_id).and_then(idempotency::decode_response) {
                 tracing::info!(request_id, "repeated request: returning the stored response");
                 return Decision::Answer(Ok(response));
@@ -183,7 +183,7 @@ impl ControlService {
             else {
                 continue;
             };
-            let mut decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
+            let mut decision = decide_on_view(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             if !batch.can_accept_decision(&decision) {
                 let allocation_guard = self.commit_open_batch(&mut write_state).await.filter(|_| needs_allocation_lock);
                 let Some(next_batch) =
@@ -192,14 +192,14 @@ impl ControlService {
                     continue;
                 };
                 (batch, waiters) = next_batch;
-                decision = decide(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
+                decision = decide_on_view(batch.view_with_pending_actions(scope, self.env.clock.now_ns()));
             }
             let call_response = match decision {
                 Decision::Answer(_) => {
                     write_state.batch = None;
                     // Evaluate the request again after a linearizable read. A request that writes nothing has no Raft commit to prove that
                     // this manager is still the leader and that its state is current.
-                    match decide(&*self.read_linearizable_view().await?) {
+                    match decide_on_view(&*self.read_linearizable_view().await?) {
                         Decision::Answer(response) => {
                             if let Err(rejection) = &response {
                                 write_state.refused.record_rejection(request_id.clone(), rejection.clone());

@@ -71,8 +71,8 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
         let mut manager_ports = managers.filter_map(|status| status.addr.rsplit_once(':')?.1.parse::<u32>().ok());
         port.protocol == PortProtocol::Tcp && manager_ports.any(|number| number == port.published_port)
     };
-    let data_path = view.cluster().map_or(0, |cluster| cluster.data_path_port);
-    let data_path = if data_path == 0 { DATA_PATH_PORT_DEFAULT } else { data_path };
+    let data_path_port = view.cluster().map_or(0, |cluster| cluster.data_path_port);
+    let data_path_port = if data_path_port == 0 { DATA_PATH_PORT_DEFAULT } else { data_path_port };
     let stored_service = service_id.and_then(|id| view.services().get(id));
     let is_already_published = |port: &PortConfig| {
         let specs =
@@ -84,7 +84,7 @@ fn check_reserved_ports(view: &View, ports: &[PortConfig], service_id: Option<&s
     for port in ports {
         let reason = if is_manager_port(port) {
             "the managers listen there"
-        } else if (port.protocol, port.published_port) == (PortProtocol::Udp, data_path) {
+        } else if (port.protocol, port.published_port) == (PortProtocol::Udp, data_path_port) {
             "its networks' traffic comes in there"
         } else if (port.protocol, port.published_port) == (PortProtocol::Tcp, NODE_PORT.into()) {
             "nodes get images from each other there"

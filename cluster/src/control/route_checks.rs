@@ -137,7 +137,7 @@ impl ControlService {
                 routes
                     .filter_map(|route| route.parse::<RouteSpec>().ok())
                     .flat_map(|route| route.secrets())
-                    .any(|secret_reference| secret_reference == name)
+                    .any(|secret_name| secret_name == name)
             });
         let using_services = serving_services
             .map(|candidate_service| candidate_service.service_name.as_str())

@@ -51,8 +51,8 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
         Ok(service) => filter_service_tasks(view, &service, |_| true),
         Err(error) if !is_not_found(&error) => return Err(error),
         Err(_) => {
-            let slot_or_node = reference.rsplit_once('.');
-            match slot_or_node.map(|(name, slot_or_node)| (refs::resolve_service(view, name), slot_or_node)) {
+            let name_and_suffix = reference.rsplit_once('.');
+            match name_and_suffix.map(|(name, slot_or_node)| (refs::resolve_service(view, name), slot_or_node)) {
                 Some((Ok(service), slot_or_node)) => {
                     filter_service_tasks(view, &service, |task| is_in_slot_or_node(view, task, slot_or_node))
                 }

@@ -366,7 +366,7 @@ impl Directory {
             .nodes
             .iter()
             .any(|id| manager_status_of(&previous_view, id) != manager_status_of(&view, id));
-        let attached_nodes = |networks: &BTreeSet<NetworkId>| {
+        let nodes_attached_to = |networks: &BTreeSet<NetworkId>| {
             let attached_nodes = networks.iter().flat_map(|network| view.nodes_of_network(network));
             attached_nodes.map(|node| node.id.clone()).collect::<Vec<_>>()
         };
@@ -378,12 +378,12 @@ impl Directory {
             .nodes
             .iter()
             .any(|id| data_path_settings(&previous_view, id) != data_path_settings(&view, id));
-        nodes.extend(attached_nodes(&changed_objects.networks));
+        nodes.extend(nodes_attached_to(&changed_objects.networks));
         self.tables.own.extend(nodes.iter().map(|id| (id.clone(), view.version())));
         include_objects_of_moved_nodes(&previous_view, &view, &mut changed_objects);
         include_tasks_of_rerouted_services(&previous_view, &view, &mut changed_objects);
         nodes.extend(self.update_proxy_table(&changed_objects));
-        nodes.extend(attached_nodes(&self.tables.update_tables(&previous_view, &changed_objects)));
+        nodes.extend(nodes_attached_to(&self.tables.update_tables(&previous_view, &changed_objects)));
         if changed_objects.cluster || managers_changed || paths_changed {
             let settings = ClusterSettings::new(&view);
             if *self.tables.common != settings {
@@ -463,12 +463,12 @@ fn update_reverse_index<K: Ord, V: Ord + Clone>(
 
 /// When a node's address, liveness, name or skep version changes, marks its tasks and attachments as changed too.
 fn include_objects_of_moved_nodes(previous_view: &View, view: &View, changed_objects: &mut ChangedObjects) {
-    let moved_nodes = |id: &&NodeId| {
+    let has_moved = |id: &&NodeId| {
         node_reachability(previous_view, id) != node_reachability(view, id)
             || node_name(previous_view, id) != node_name(view, id)
             || previous_view.node(id).map(Node::supports_routes) != view.node(id).map(Node::supports_routes)
     };
-    let moved_nodes: BTreeSet<&NodeId> = changed_objects.nodes.iter().filter(moved_nodes).collect();
+    let moved_nodes: BTreeSet<&NodeId> = changed_objects.nodes.iter().filter(has_moved).collect();
     if moved_nodes.is_empty() {
         return;
     }

@@ -225,7 +225,7 @@ impl images_server::Images for Broker {
         let locations = self.lock_image_locations();
         let locations_of = |(name, digest): &(&str, &str)| {
             let (holders, downloaders) = locations.holders_and_downloaders(digest);
-            let names = |nodes: Vec<&NodeId>| {
+            let format_hostnames = |nodes: Vec<&NodeId>| {
                 let mut names: Vec<String> = nodes.iter().filter_map(hostname_of).collect();
                 names.sort();
                 names
@@ -233,8 +233,8 @@ impl images_server::Images for Broker {
             ImagePlaces {
                 name: (*name).to_owned(),
                 digest: (*digest).to_owned(),
-                here: names(holders),
-                coming: names(downloaders),
+                here: format_hostnames(holders),
+                coming: format_hostnames(downloaders),
                 ..ImagePlaces::default()
             }
         };

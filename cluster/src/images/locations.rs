@@ -97,7 +97,7 @@ impl ImageLocations {
         }
         let index = self.record_download_start(node, image, now);
         let Some(downloads) = self.downloads.get_mut(image) else { return Vec::new() };
-        let downloader_count = |other_node: &NodeId| {
+        let count_downloaders = |other_node: &NodeId| {
             downloads
                 .iter()
                 .filter(|download| download.node != *node && download.from.first() == Some(other_node))
@@ -111,7 +111,7 @@ impl ImageLocations {
             .chain(downloaders)
             .filter(|other_node| is_usable(other_node) && !waiting_nodes.contains(other_node));
         let mut candidate_sources: Vec<(usize, NodeId)> =
-            candidate_sources.map(|other_node| (downloader_count(other_node), other_node.clone())).collect();
+            candidate_sources.map(|other_node| (count_downloaders(other_node), other_node.clone())).collect();
         // At equal load, nodes that have the image come before those that are fetching it, and earlier downloads before
         // later ones.
         candidate_sources.sort_by_key(|(downloader_count, _)| downloader_count / DOWNLOADERS_PER_SOURCE);

@@ -145,7 +145,7 @@ impl LogBroker {
 fn stream_until_leadership_lost(messages: Parts, stop: CancellationToken) -> Parts {
     let stop_token = stop.clone();
     let final_status = futures::stream::once(async move { stop_token.is_cancelled() })
-        .filter(|stop_token| std::future::ready(*stop_token))
+        .filter(|is_stopped| std::future::ready(*is_stopped))
         .map(|_| Err(Error::new(ErrorKind::Unavailable, LEADER_CHANGED).into()));
     messages.take_until(stop.cancelled_owned()).chain(final_status).boxed()
 }

@@ -155,8 +155,8 @@ fn with_updated_secret_versions(service: &Service, task: &Task) -> Option<Task> 
     let (desired, mut updated_task) = (&service.spec.task.container, None);
     for new_reference in desired.secrets.iter().chain(&desired.configs).filter(|new_reference| new_reference.in_place) {
         let container = &mut updated_task.get_or_insert_with(|| task.clone()).spec.container;
-        let existing_reference = container.secrets.iter_mut().chain(&mut container.configs);
-        existing_reference
+        let existing_references = container.secrets.iter_mut().chain(&mut container.configs);
+        existing_references
             .filter(|existing_reference| {
                 existing_reference.blob_id == new_reference.blob_id
                     && !existing_reference.updates_in_running_task()
@@ -182,8 +182,8 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
         (&mut spec.container.secrets, &desired.container.secrets),
         (&mut spec.container.configs, &desired.container.configs),
     ];
-    for (current, desired) in reference_lists {
-        current.iter_mut().zip(desired).for_each(|(current, desired)| update_secret_version(current, desired));
+    for (current_references, desired_references) in reference_lists {
+        current_references.iter_mut().zip(desired_references).for_each(|(current, desired)| update_secret_version(current, desired));
     }
     // An unreachable node still follows its previous assignment.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
@@ -228,7 +228,7 @@ fn spec_matches(desired: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
 pub(crate) fn is_on_ingress_network(task: &Task) -> bool {
     let requested_in_spec =
-        |network: &str| task.spec.networks.iter().any(|requested_in_spec| requested_in_spec.target == *network);
+        |network: &str| task.spec.networks.iter().any(|attachment| attachment.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !requested_in_spec(&network.network_id))
 }
 

@@ -49,9 +49,9 @@ pub(crate) fn bootstrap_managers(
     let root_ca = ca::generate_root_ca(now)?;
     let pem_to_string = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let root = RootKey { cert_pem: pem_to_string(&root_ca.cert_pem), key_pem: pem_to_string(&root_ca.key_pem) };
-    let addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
+    let caller_addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
     let known_managers =
-        managers.iter().map(|(_, it)| KnownManager { node_id: it.node_id.to_string(), addr: addr(it) });
+        managers.iter().map(|(_, manager)| KnownManager { node_id: manager.node_id.to_string(), addr: caller_addr(manager) });
     let known_managers: Vec<KnownManager> = known_managers.collect();
     for (index, (dir, caller)) in managers.iter().enumerate() {
         let key = NodeKey::generate()?;
@@ -59,7 +59,7 @@ pub(crate) fn bootstrap_managers(
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
         let issued_certificate = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
         let node_state =
-            State::new(&issued_certificate, parse_addresses("", &addr(caller), "")?, known_managers.clone());
+            State::new(&issued_certificate, parse_addresses("", &caller_addr(caller), "")?, known_managers.clone());
         let files =
             NodeFiles::create(dir.clone(), &root_ca.cert_pem, &key, &issued_certificate.chain_pem, &node_state)?;
         if index == 0 {

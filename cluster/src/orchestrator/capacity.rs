@@ -23,8 +23,8 @@ impl OverCapacity {
         nodes: Option<&BTreeSet<NodeId>>,
     ) -> BTreeSet<ServiceId> {
         let Some(nodes) = nodes else {
-            let tasks = view.nodes().keys().map(|node| (node.clone(), tasks_over_capacity(view, node)));
-            self.0 = tasks.filter(|(_, tasks)| !tasks.is_empty()).collect();
+            let tasks_by_node = view.nodes().keys().map(|node| (node.clone(), tasks_over_capacity(view, node)));
+            self.0 = tasks_by_node.filter(|(_, tasks)| !tasks.is_empty()).collect();
             return BTreeSet::new();
         };
         let mut services = BTreeSet::new();
@@ -59,9 +59,9 @@ fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId
     let active_tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
     let mut free_resources = FreeResources::from_total(total_resources);
     let mut task_fits_node = |task: &Arc<Task>| {
-        let task_fits_node = free_resources.has_capacity_for(task);
+        let has_capacity = free_resources.has_capacity_for(task);
         free_resources.reserve_for_task(task);
-        task_fits_node
+        has_capacity
     };
     if active_tasks().all(&mut task_fits_node) {
         return evicted_tasks;

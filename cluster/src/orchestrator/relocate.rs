@@ -52,10 +52,10 @@ pub(super) fn abort_task_move(
     newest_task: &Task,
     older_tasks: &[&Task],
 ) -> Vec<StoreAction> {
-    let moving_tasks = |task: &&&Task| task.is_moving_to_other_node();
+    let is_moving = |task: &&&Task| task.is_moving_to_other_node();
     let moving_tasks = older_tasks
         .iter()
-        .filter(moving_tasks)
+        .filter(is_moving)
         .map(|task| update(Task { preferred_node: task.node_id.clone(), ..Task::clone(task) }));
     std::iter::once(shutdown_task_action(newest_task, reconcile_context.now_ns)).chain(moving_tasks).collect()
 }

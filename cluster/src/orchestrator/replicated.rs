@@ -95,11 +95,11 @@ fn interleave_by_group<Group: Ord>(indices: &mut Vec<usize>, group_of: impl Fn(u
     let mut group_counts: BTreeMap<Group, usize> = BTreeMap::new();
     let rank_within_group = |&index: &usize| {
         (
-            *group_counts.entry(group_of(index)).and_modify(|rank_within_group| *rank_within_group += 1).or_default(),
+            *group_counts.entry(group_of(index)).and_modify(|count| *count += 1).or_default(),
             index,
         )
     };
     let mut ranked_indices: Vec<(usize, usize)> = indices.iter().map(rank_within_group).collect();
-    ranked_indices.sort_by_key(|(rank_within_group, _)| *rank_within_group);
+    ranked_indices.sort_by_key(|(rank, _)| *rank);
     *indices = ranked_indices.into_iter().map(|(_, index)| index).collect();
 }

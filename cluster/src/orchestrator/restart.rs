@@ -30,9 +30,9 @@ const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again
 fn restarts_within_window(task: &Task) -> Vec<i64> {
     let policy = task.spec.restart_policy();
     let mut window_start_ns = if policy.window_ns > 0 { task.applied_at_ns() - policy.window_ns } else { i64::MIN };
-    let failure_count = (0..=task.failures).rev().chain(std::iter::repeat(0));
+    let failure_counts = (0..=task.failures).rev().chain(std::iter::repeat(0));
     let recent_restarts =
-        task.restarts_ns.iter().rev().zip(failure_count).filter_map(|(&restart_ns, failure_count)| {
+        task.restarts_ns.iter().rev().zip(failure_counts).filter_map(|(&restart_ns, failure_count)| {
             window_start_ns = window_start_ns
                 .saturating_sub(policy.backoff_after_failures(failure_count) - policy.backoff_after_failures(0));
             (restart_ns >= window_start_ns).then_some(restart_ns)

@@ -360,17 +360,17 @@ fn drop_reassigned_endpoints(view: &View, service: &mut Service) -> String {
 /// update.
 fn roll_back_routes(view: &View, service: &mut Service) -> String {
     let mut message = String::new();
-    let name = |route: &String| skep_routes::route_name(route).ok();
+    let parse_route_name = |route: &String| skep_routes::route_name(route).ok();
     let other_services = view
         .services_in_group(&ServiceGroup::Routed)
         .filter(|other_service| other_service.id != service.id && !other_service.pending_delete);
     let route_owners: BTreeMap<String, &str> = other_services
         .flat_map(|other_service| {
-            other_service.spec.routes.iter().filter_map(name).map(|route| (route, other_service.name()))
+            other_service.spec.routes.iter().filter_map(parse_route_name).map(|route| (route, other_service.name()))
         })
         .collect();
     service.spec.routes.retain(|route| {
-        let Some((route, owner)) = name(route).and_then(|name| route_owners.get_key_value(&name)) else { return true };
+        let Some((route, owner)) = parse_route_name(route).and_then(|name| route_owners.get_key_value(&name)) else { return true };
         message += &format!("; service {owner} has its route {route} now");
         false
     });
@@ -383,14 +383,14 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
 
 /// Describes the object that holds an address of a network, ignoring the virtual IP of the service `service_id`.
 fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, address: &str) -> Option<String> {
-    let is_same_address = |network_id: &NetworkId, other: &str| {
-        network_id == network && other.split('/').next() == address.split('/').next()
+    let is_same_address = |network_id: &NetworkId, other_address: &str| {
+        network_id == network && other_address.split('/').next() == address.split('/').next()
     };
-    let mut other_services = view.services().values().filter(|other| other.id.as_str() != service_id);
-    if let Some(other) =
-        other_services.find(|it| it.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
+    let mut other_services = view.services().values().filter(|service| service.id.as_str() != service_id);
+    if let Some(owner) =
+        other_services.find(|service| service.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
     {
-        return Some(format!("service {}", other.name()));
+        return Some(format!("service {}", owner.name()));
     }
     let mut tasks = view.tasks_of_network(network).filter(|task| task.state() <= TaskState::Running);
     if let Some(task) =

@@ -212,7 +212,7 @@ fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
     let middle_offsets = [clock_offsets.len().saturating_sub(1) / 2, clock_offsets.len() / 2]
         .map(|middle_index| clock_offsets.get(middle_index));
     let Some(&median_offset) =
-        middle_offsets.into_iter().flatten().min_by_key(|clock_offset| clock_offset.unsigned_abs())
+        middle_offsets.into_iter().flatten().min_by_key(|offset_ns| offset_ns.unsigned_abs())
     else {
         return;
     };

@@ -254,11 +254,11 @@ impl Log {
     /// Waits for the first attempt to write the record, then retries while the disk is full.
     async fn complete_write(&self, record: &Arc<Record>, first_attempt: WriteAttempt) -> Result<(), std::io::Error> {
         let mut first_attempt = Some(first_attempt);
-        let write_attempt = || {
+        let attempt_write = || {
             let write_attempt = first_attempt.take().unwrap_or_else(|| self.start_write(record));
             async { write_attempt.await.map_err(std::io::Error::other)? }
         };
-        self.disk_space.retry_write_while_disk_full(&self.path, write_attempt).await
+        self.disk_space.retry_write_while_disk_full(&self.path, attempt_write).await
     }
 
     /// Makes a record visible to readers. Repeating the call has no further effect.

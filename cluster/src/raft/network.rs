@@ -394,7 +394,7 @@ impl Connection {
             .clock
             .timeout(COMMIT_PIGGYBACK_DELAY, next_entry)
             .await
-            .is_ok_and(|next_entry| next_entry.is_ok())
+            .is_ok_and(|wait_result| wait_result.is_ok())
     }
 
     /// Asks whether the member would vote for this node.

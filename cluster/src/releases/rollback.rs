@@ -125,7 +125,7 @@ impl Pass<'_> {
         if !self.restore_blobs(&baseline) {
             return Ok(());
         }
-        let pre_deploy_state: BTreeMap<&str, _> = baseline
+        let baseline_by_name: BTreeMap<&str, _> = baseline
             .services
             .iter()
             .map(|pre_deploy_state| (pre_deploy_state.name.as_str(), pre_deploy_state))
@@ -136,7 +136,7 @@ impl Pass<'_> {
                 self.judge_reverting(index);
                 continue;
             }
-            let pre_deploy_state = pre_deploy_state.get(self.entry(index).name.as_str());
+            let pre_deploy_state = baseline_by_name.get(self.entry(index).name.as_str());
             match pre_deploy_state
                 .and_then(|pre_deploy_state| self.goal(pre_deploy_state, self.service(index).as_deref(), &[]))
             {
@@ -265,11 +265,11 @@ impl Pass<'_> {
     /// them.
     fn remove_added_services(&mut self, added_services: &[usize]) {
         let are_others_restored =
-            self.in_stage(ReleaseStage::Reverting).iter().all(|it| added_services.binary_search(it).is_ok());
+            self.in_stage(ReleaseStage::Reverting).iter().all(|service_index| added_services.binary_search(service_index).is_ok());
         for &index in added_services {
             let caused_failure =
-                self.release.failure.as_ref().is_some_and(|it| it.service_id == self.entry(index).service_id);
-            let may_serve = self.is_admitted(index) && self.service(index).is_some_and(|it| !it.spec.mode.is_job());
+                self.release.failure.as_ref().is_some_and(|failure| failure.service_id == self.entry(index).service_id);
+            let may_serve = self.is_admitted(index) && self.service(index).is_some_and(|service| !service.spec.mode.is_job());
             let can_remove =
                 are_others_restored || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
             if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {

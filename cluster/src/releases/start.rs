@@ -248,19 +248,19 @@ fn store_with_document(draft_transaction: &mut Draft, mut release: Release, docu
 /// Lists in `release` the objects, such as secret and config versions, that its pending steps and its rollback state refer to, so that they
 /// are not deleted. The list is needed because `plan` and `baseline` are stored compressed.
 fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
-    let pre_deploy_state = || {
+    let baseline_specs = || {
         baseline
             .services
             .iter()
-            .filter_map(|pre_deploy_state| Some(baseline::saved_service(pre_deploy_state, None)?.spec))
+            .filter_map(|baseline_entry| Some(baseline::saved_service(baseline_entry, None)?.spec))
     };
     let pending_specs = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
     let needed_versions =
-        pre_deploy_state().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
+        baseline_specs().chain(pending_specs).flat_map(specs::needed_blobs).chain(baseline.blobs.iter().cloned());
     release.needed_blobs = needed_versions.unique_by(|blob| (blob.id.clone(), blob.version)).collect();
     let images =
         |spec: ServiceSpec| specs::mounted_images(&spec).chain([spec.task.container.image.clone()]).collect_vec();
-    release.baseline_images = pre_deploy_state().flat_map(images).unique().collect();
+    release.baseline_images = baseline_specs().flat_map(images).unique().collect();
 }
 
 fn supersede_latest(draft_transaction: &mut Draft, stack: &str) {

@@ -71,8 +71,8 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
             format!("devices missing on {node_count} ({})", missing_summary.collect::<Vec<_>>().join(", "))
         }
         RejectReason::Platform => {
-            let label = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
-            let platforms: Vec<String> = filter.platforms.iter().map(label).collect();
+            let format_platform = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture);
+            let platforms: Vec<String> = filter.platforms.iter().map(format_platform).collect();
             format!("unsupported platform on {node_count} (the image is for {})", platforms.join(", "))
         }
         RejectReason::Release => {

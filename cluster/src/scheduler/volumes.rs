@@ -66,7 +66,7 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
 /// replica slot on a node that was down.
 fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
     let is_predecessor_task =
-        |other_task: &Task| match view.services().get(&other_task.service_id).filter(|other| !other.pending_delete) {
+        |other_task: &Task| match view.services().get(&other_task.service_id).filter(|other_service| !other_service.pending_delete) {
             None => true,
             // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
             Some(service) => {
@@ -77,7 +77,7 @@ fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Ta
     let mut node_tasks = view
         .tasks_of_node(&node.id)
         .map(AsRef::as_ref)
-        .filter(|other: &&Task| other.is_on_its_node() && !node.is_down());
+        .filter(|node_task: &&Task| node_task.is_on_its_node() && !node.is_down());
     node_tasks.find(|other_task| is_predecessor_task(other_task) && task.shares_writable_volume(other_task, Some(node)))
 }
 
@@ -164,17 +164,17 @@ fn predecessor_warning(view: &View, task: &Task, node: &Node, name: &str) -> Opt
 /// The warning for a task without volume affinity, such as a job that creates a dump, on a node that lacks another service's volume.
 fn other_service_warning(view: &View, task: &Task, node: &Node, name: &str) -> Option<String> {
     view.services().get(&task.service_id).filter(|service| !service.guards_data())?;
-    let owner = |copy: &VolumeCopy| {
+    let find_owner = |copy: &VolumeCopy| {
         view.recorded_users(copy)
             .into_iter()
             .map(|(using_service, _)| using_service)
             .find(|using_service| using_service.guards_data())
     };
-    if view.volume_copy(name, &node.id).and_then(owner).is_some() {
+    if view.volume_copy(name, &node.id).and_then(find_owner).is_some() {
         return None;
     }
     view.copies_of_volume(name).find_map(|copy| {
-        let (owner, host) = (owner(copy)?.name(), &copy.hostname);
+        let (owner, host) = (find_owner(copy)?.name(), &copy.hostname);
         Some(format!(
             "started on another volume {name} than {owner} has on {host}; to share it, add the constraint node.hostname=={host}"
         ))

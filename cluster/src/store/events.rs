@@ -118,10 +118,10 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
 pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
     let current_facts = EventSubject::Task(task.clone()).event_attributes();
-    let facts_in_state = |state_event: TaskState| {
+    let facts_in_state = |state: TaskState| {
         let mut task_attributes = current_facts.clone();
         if let Some(Object::Task(task)) = &mut task_attributes.object {
-            task.set_state(state_event);
+            task.set_state(state);
         }
         task_attributes
     };

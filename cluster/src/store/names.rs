@@ -62,9 +62,9 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
     pub(super) fn upsert(&mut self, id: K, object: V) {
         let new_object = Arc::new(object);
         let previous = self.objects.insert(id.clone(), new_object.clone());
-        let previous = previous.as_ref().map(|previous| previous.called());
-        if previous != Some(new_object.called()) {
-            if let Some(name) = previous {
+        let previous_name = previous.as_ref().map(|previous| previous.called());
+        if previous_name != Some(new_object.called()) {
+            if let Some(name) = previous_name {
                 self.names.remove(&(Arc::from(name), id.clone()));
             }
             self.names.insert((new_object.called().into(), id));

@@ -107,12 +107,12 @@ pub(crate) fn unsupported_field_per_level(spec: &TaskSpec) -> Vec<Option<String>
     let has_options = spec.networks.iter().any(|network| !network.driver_opts.is_empty());
     let options = has_options.then(|| "NetworkAttachmentSpec.driver_opts".to_owned());
     let actions = [create(Task { spec, ..Task::default() })];
-    let unsupported_field = |schema_version| {
+    let find_unsupported_field = |schema_version| {
         check_actions_fit_level(schema_version, &actions).err().map(|unsupported_field| unsupported_field.part)
     };
     (0..LEVEL)
         .map(|schema_version| {
-            unsupported_field(schema_version).or_else(|| options.clone().filter(|_| schema_version == 0))
+            find_unsupported_field(schema_version).or_else(|| options.clone().filter(|_| schema_version == 0))
         })
         .collect()
 }

@@ -278,10 +278,10 @@ impl View {
         }
         let changed_ids: Vec<ObjectId> = transaction.actions.iter().filter_map(ObjectId::from_action).collect();
         // An object that several actions change gets one event.
-        let state_before: BTreeMap<&ObjectId, Option<EventSubject>> =
+        let states_before: BTreeMap<&ObjectId, Option<EventSubject>> =
             changed_ids.iter().map(|id| (id, EventSubject::find_in_view(self, id))).collect();
         self.apply_actions(&transaction.actions, version, transaction.time_ns);
-        let new_events = state_before.into_iter().filter_map(|(id, state_before)| {
+        let new_events = states_before.into_iter().filter_map(|(id, state_before)| {
             events::event_for_change(
                 id,
                 state_before.as_ref(),
@@ -575,11 +575,11 @@ impl View {
     /// Updates the indexes for a task that changed from `old_task` to `new_task`.
     fn reindex_task(&mut self, old_task: Option<&Arc<Task>>, new_task: Option<&Arc<Task>>) {
         let service_ids_of = |task: &Arc<Task>| vec![task.service_id.clone()];
-        let node = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
+        let node_of_task = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
         let network_ids_of =
             |task: &Arc<Task>| task.networks.iter().map(|network| network.network_id.clone()).collect();
         update_index(&mut self.tasks_by_service, old_task, new_task, |task| &task.id, service_ids_of);
-        update_index(&mut self.tasks_by_node, old_task, new_task, |task| &task.id, node);
+        update_index(&mut self.tasks_by_node, old_task, new_task, |task| &task.id, node_of_task);
         update_index(&mut self.tasks_by_network, old_task, new_task, |task| &task.id, network_ids_of);
         let is_unassigned = |task: &&Arc<Task>| task.state() < TaskState::Assigned;
         match (old_task.filter(is_unassigned), new_task.filter(is_unassigned)) {

@@ -42,7 +42,7 @@ impl LogThrottle {
         let mut log_records = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut ip_and_reason = (source.map(|source| source.ip()), reason.to_owned());
         if log_records.len() >= KINDS_MAX && !log_records.contains_key(&ip_and_reason) {
-            log_records.retain(|_, log_records| now.saturating_duration_since(log_records.at) < REPEAT_INTERVAL);
+            log_records.retain(|_, record| now.saturating_duration_since(record.at) < REPEAT_INTERVAL);
             if log_records.len() >= KINDS_MAX {
                 ip_and_reason = (None, String::new());
             }

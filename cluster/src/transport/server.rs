@@ -323,7 +323,7 @@ fn build_connection(
     if let Some(is_manager) = peer.caller.as_ref().map(Caller::is_manager) {
         let cert_chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (tls, clock) = (config.tls.clone(), config.clock.clone());
-        let force_close = Box::pin(async move {
+        let close_signal = Box::pin(async move {
             // Cancel safe: both arms only wait.
             tokio::select! {
                 () = force_close.cancelled_owned() => {}
@@ -331,12 +331,12 @@ fn build_connection(
             }
         });
         let clock = config.clock.clone();
-        return Connection { stream, peer, clock, cut: force_close, _permit: permit, _anonymous: None };
+        return Connection { stream, peer, clock, cut: close_signal, _permit: permit, _anonymous: None };
     }
     let anonymous_permit = anonymous_limiter.acquire(peer.addr.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip()));
     let (max_lifetime, clock, eviction_signal) =
         (config.timing.anonymous_connection_timeout(), config.clock.clone(), anonymous_permit.wait_until_evicted());
-    let force_close = Box::pin(async move {
+    let close_signal = Box::pin(async move {
         // Cancel safe: both arms only wait.
         tokio::select! {
             _ = clock.timeout(max_lifetime, force_close.cancelled_owned()) => {}
@@ -347,7 +347,7 @@ fn build_connection(
         stream,
         peer,
         clock: config.clock.clone(),
-        cut: force_close,
+        cut: close_signal,
         _permit: permit,
         _anonymous: Some(anonymous_permit),
     }

@@ -121,7 +121,7 @@ impl From<Batch> for api::AssignmentsMessage {
 
 impl From<api::AssignmentsMessage> for Batch {
     fn from(proto: api::AssignmentsMessage) -> Self {
-        let change = |change: api::AssignmentChange| {
+        let convert_change = |change: api::AssignmentChange| {
             let assignment = match change.assignment? {
                 api::Assignment { item: Some(Item::Proxy(entry)) } if change.remove => {
                     return Some(Change::Remove(AssignmentKey::Proxy(entry.key)));
@@ -134,7 +134,7 @@ impl From<api::AssignmentsMessage> for Batch {
             complete: proto.kind() == api::AssignmentsKind::Complete,
             applies_to: proto.applies_to,
             results_in: proto.results_in,
-            changes: proto.changes.into_iter().filter_map(change).collect(),
+            changes: proto.changes.into_iter().filter_map(convert_change).collect(),
         }
     }
 }
