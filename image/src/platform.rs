@@ -92,7 +92,7 @@ impl Platform {
                 continue;
             };
             if let Some(score) = self.compatibility_score(platform)
-                && best_match.is_none_or(|(_, best_match)| score > best_match)
+                && best_match.is_none_or(|(_, best_score)| score > best_score)
             {
                 best_match = Some((position, score));
             }

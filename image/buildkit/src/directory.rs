@@ -213,8 +213,8 @@ fn to_go_file_mode(mode: u32) -> u32 {
         _ => 0,
     };
     let special_bits: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
-    let special_bits = special_bits.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, go_bit)| go_bit).sum::<u32>();
-    file_type_bits | special_bits | (mode & 0o777)
+    let go_special_bits = special_bits.iter().filter(|(bit, _)| mode & bit != 0).map(|(_, go_bit)| go_bit).sum::<u32>();
+    file_type_bits | go_special_bits | (mode & 0o777)
 }
 
 #[cfg(test)]

@@ -47,8 +47,8 @@ impl FileSync for FileSyncService {
             let (request_tx, request_rx) = mpsc::channel(context_files.len() + 1);
             // Cancel safe: when either the request reader or the file sender has ended, the other has nothing left to do.
             tokio::select! {
-                shared = serve_files(directory, context_files, request_rx, sender) => shared,
-                lost = receive_file_requests(requests, request_tx) => Err(lost),
+                result = serve_files(directory, context_files, request_rx, sender) => result,
+                error = receive_file_requests(requests, request_tx) => Err(error),
             }
         })))
     }
@@ -142,7 +142,7 @@ struct SyncParams {
 
 impl SyncParams {
     fn from_metadata(metadata: &MetadataMap) -> Self {
-        let values = |header_name: &str| {
+        let header_values = |header_name: &str| {
             let is_encoded = metadata.contains_key(format!("{header_name}-encoded"));
             let values = metadata.get_all(header_name).iter().filter_map(|value| value.to_str().ok());
             let decode_value = |value: &str| match is_encoded {
@@ -152,10 +152,10 @@ impl SyncParams {
             values.map(decode_value).collect::<Vec<_>>()
         };
         Self {
-            directory: values("dir-name").into_iter().next().unwrap_or_default(),
-            include: values("include-patterns"),
-            left_out: values("exclude-patterns"),
-            followed: values("followpaths"),
+            directory: header_values("dir-name").into_iter().next().unwrap_or_default(),
+            include: header_values("include-patterns"),
+            left_out: header_values("exclude-patterns"),
+            followed: header_values("followpaths"),
         }
     }
 

@@ -122,23 +122,23 @@ impl BuildProgress {
     /// The update as one JSON object, in the machine-readable format of BuildKit's own client.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        let time = |time: Option<Timestamp>| time.map(|time| time.to_string());
+        let format_time = |time: Option<Timestamp>| time.map(|time| time.to_string());
         let steps = self.steps.iter().map(|step| {
             remove_empty_json_fields(json!({
-                "digest": step.id, "inputs": step.inputs, "name": step.name, "started": time(step.started),
-                "completed": time(step.completed), "cached": step.is_cached, "error": step.error,
+                "digest": step.id, "inputs": step.inputs, "name": step.name, "started": format_time(step.started),
+                "completed": format_time(step.completed), "cached": step.is_cached, "error": step.error,
             }))
         });
         let counts = self.counts.iter().map(|count| {
             remove_empty_json_fields(json!({
                 "id": count.name, "vertex": count.step, "current": count.current, "total": count.total,
-                "timestamp": time(count.at), "started": time(count.started), "completed": time(count.completed),
+                "timestamp": format_time(count.at), "started": format_time(count.started), "completed": format_time(count.completed),
             }))
         });
         let output = self.output.iter().map(|output| {
             remove_empty_json_fields(json!({
                 "vertex": output.step, "stream": output.stream, "data": STANDARD.encode(&output.text),
-                "timestamp": time(output.at),
+                "timestamp": format_time(output.at),
             }))
         });
         let warnings = self.warnings.iter();

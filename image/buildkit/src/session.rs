@@ -89,15 +89,15 @@ impl Session {
     }
 
     fn build_session_metadata(&self) -> Result<MetadataMap, Status> {
-        let metadata_value = |text: &str| {
+        let to_metadata_value = |text: &str| {
             let metadata_value = text.parse::<MetadataValue<Ascii>>();
             metadata_value.map_err(|_| Status::internal("invalid session metadata"))
         };
         let mut metadata = MetadataMap::new();
-        metadata.insert(SESSION_ID_HEADER, metadata_value(&self.id)?);
-        metadata.insert("x-docker-expose-session-sharedkey", metadata_value(&self.shared)?);
+        metadata.insert(SESSION_ID_HEADER, to_metadata_value(&self.id)?);
+        metadata.insert("x-docker-expose-session-sharedkey", to_metadata_value(&self.shared)?);
         for (service, method) in OFFERED_METHODS {
-            metadata.append(SESSION_METHOD_HEADER, metadata_value(&format!("/{service}/{method}"))?);
+            metadata.append(SESSION_METHOD_HEADER, to_metadata_value(&format!("/{service}/{method}"))?);
         }
         Ok(metadata)
     }

@@ -153,12 +153,12 @@ impl CredentialFiles {
             }
             merged_auths.extend(credential_lookup.credentials.map(|credentials| (registry.as_str(), credentials)));
         }
-        let entry = |credentials: &Credentials| match &credentials.identity_token {
+        let to_auth_entry = |credentials: &Credentials| match &credentials.identity_token {
             Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
             None => json!({ "auth": credentials.to_basic_auth() }),
         };
         let auth_entries: BTreeMap<&str, _> =
-            merged_auths.iter().map(|(key, credentials)| (*key, entry(credentials))).collect();
+            merged_auths.iter().map(|(key, credentials)| (*key, to_auth_entry(credentials))).collect();
         Ok(Some(
             json!({ "auths": auth_entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
                 .to_string(),

@@ -105,13 +105,13 @@ impl PullOptions {
             };
             endpoint_credentials.push((endpoint.clone(), credentials));
         }
-        let credentials = |endpoint: &Endpoint| {
+        let credentials_for = |endpoint: &Endpoint| {
             endpoint_credentials
                 .iter()
                 .find(|(candidate, _)| candidate == endpoint)
                 .and_then(|(_, credentials)| credentials.clone())
         };
-        Repository::new(reference, endpoints, credentials, credentials_hint, &self.settings)
+        Repository::new(reference, endpoints, credentials_for, credentials_hint, &self.settings)
             .map_err(PullError::Registry)
     }
 

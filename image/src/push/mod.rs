@@ -149,9 +149,9 @@ fn plan_uploads(
 
 /// Another repository's path in the target registry; `None` if it is in a different registry.
 fn mount_source_path(options: &PullOptions, reference: &Reference, other_repository: &Reference) -> Option<String> {
-    let upstream =
+    let find_upstream =
         |name: &Reference| options.registries.endpoints(name).ok()?.into_iter().find(|upstream| !upstream.is_mirror);
-    let (target_endpoint, source_endpoint) = (upstream(reference)?, upstream(other_repository)?);
+    let (target_endpoint, source_endpoint) = (find_upstream(reference)?, find_upstream(other_repository)?);
     (target_endpoint.host == source_endpoint.host && target_endpoint.repository != source_endpoint.repository)
         .then_some(source_endpoint.repository)
 }

@@ -402,12 +402,12 @@ impl Repository {
         error_response: ErrorResponse,
         target: Option<Target<'_>>,
     ) -> RegistryError {
-        let detail = |default_detail: &str| {
+        let detail_or = |default_detail: &str| {
             if error_response.detail.is_empty() { default_detail.to_owned() } else { error_response.detail.clone() }
         };
         match (error_response.status, target) {
-            (401, _) => self.access_denied_error(detail("unauthorized: authentication required")),
-            (403, _) => self.access_denied_error(detail("denied: requested access to the resource is denied")),
+            (401, _) => self.access_denied_error(detail_or("unauthorized: authentication required")),
+            (403, _) => self.access_denied_error(detail_or("denied: requested access to the resource is denied")),
             (404, Some(_)) if error_response.code == "NAME_UNKNOWN" => {
                 RegistryError::NameUnknown { name: self.reference.familiar_name(), detail: error_response.detail }
             }
@@ -420,7 +420,7 @@ impl Repository {
                 };
                 // Most registries only repeat the error's code as its message.
                 let explanation = "manifest unknown: the registry has no such tag or digest";
-                let detail = detail(explanation).replace("manifest unknown: manifest unknown", explanation);
+                let detail = detail_or(explanation).replace("manifest unknown: manifest unknown", explanation);
                 RegistryError::ManifestUnknown { reference, detail }
             }
             _ => transport.status_error(error_response),

@@ -94,9 +94,9 @@ impl Transport {
     ) -> Result<String, RegistryError> {
         // A proxy in front of the registry may know the repository by another name, which only the challenge has.
         let mut scopes: Vec<&str> = self.scopes.iter().map(String::as_str).collect();
-        let resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _actions)| resource.to_owned());
+        let scope_resource = |scope: &str| scope.rsplit_once(':').map(|(resource, _actions)| resource.to_owned());
         for scope in scope.unwrap_or_default().split_whitespace() {
-            if scopes.iter().all(|existing_scope| resource(existing_scope) != resource(scope)) {
+            if scopes.iter().all(|existing_scope| scope_resource(existing_scope) != scope_resource(scope)) {
                 scopes.push(scope);
             }
         }
