@@ -302,8 +302,8 @@ async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message>
 }
 
 fn check_matches_query(response: &Message, id: u16, query: &Query) -> io::Result<()> {
-    let echoed_query = response.queries.first().is_some_and(|echoed_query| echoed_query == query);
-    if response.metadata.id == id && echoed_query {
+    let echoes_query = response.queries.first().is_some_and(|echoed_query| echoed_query == query);
+    if response.metadata.id == id && echoes_query {
         Ok(())
     } else {
         Err(io::Error::other("the response does not match the query"))

@@ -119,7 +119,7 @@ pub(crate) async fn forward(
                 ));
             }
             Ok(response) => {
-                let upload_guard = upload_hold.map(|upload_guard| upload_guard.abandon.drop_guard());
+                let upload_guard = upload_hold.map(|hold| hold.abandon.drop_guard());
                 let mut response = response.map(|body| {
                     ResponseBody::Task(Box::new(TaskBody::new(
                         body,

@@ -150,9 +150,9 @@ fn local_records(query: &Query, zones: &Zones, rotation_offset: usize) -> Option
     if let Some((port, host)) = parse_srv_name(name)
         && let Some(answer) = zones.lookup_name(host)
     {
-        let target_name = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
+        let name_for_address = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
         let matches_type = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
-        let mut target_names: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(target_name).collect();
+        let mut target_names: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(name_for_address).collect();
         // List a dual-stack host only once.
         target_names.sort();
         target_names.dedup();

@@ -87,12 +87,12 @@ pub(crate) fn lowest_free_address(
     used_addresses: &BTreeSet<Ipv4Addr>,
 ) -> Option<Ipv4Addr> {
     let range = range.unwrap_or(subnet);
-    let number = |address: Ipv4Addr| u128::from(address.to_bits());
-    let address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
-    let used_addresses = used_addresses.range(range.network()..).map(|address| number(*address));
-    let is_assignable = |candidate| address(candidate).is_some_and(|address| is_host_address(subnet, address));
-    lowest_unused_number(number(range.network())..=number(range.broadcast()), used_addresses, is_assignable)
-        .and_then(address)
+    let to_number = |address: Ipv4Addr| u128::from(address.to_bits());
+    let to_address = |number| u32::try_from(number).ok().map(Ipv4Addr::from_bits);
+    let used_addresses = used_addresses.range(range.network()..).map(|address| to_number(*address));
+    let is_assignable = |candidate| to_address(candidate).is_some_and(|address| is_host_address(subnet, address));
+    lowest_unused_number(to_number(range.network())..=to_number(range.broadcast()), used_addresses, is_assignable)
+        .and_then(to_address)
 }
 
 /// The lowest acceptable number in `range` that is not in `used_numbers`, which must be sorted.

@@ -319,16 +319,16 @@ impl Ruleset {
     /// (`nft_add_set_elem` in `net/netfilter/nf_tables_api.c`).
     pub(crate) fn with_split_port_maps(mut self) -> Self {
         let oversized_maps = self.maps.iter_mut().filter(|map| map.data == Data::Ipv6AddressAndPort);
-        let ports: BTreeMap<String, Map> =
+        let port_maps: BTreeMap<String, Map> =
             oversized_maps.map(|map| (map.name.clone(), map.split_off_port_map())).collect();
         let split_lookup = |expression: Expression| {
-            let ports = expression.lookup_set_name().and_then(|name| ports.get(name));
-            ports.map(|ports| Expression::PortInMap { map: ports.name.clone() }).into_iter().chain([expression])
+            let port_map = expression.lookup_set_name().and_then(|name| port_maps.get(name));
+            port_map.map(|map| Expression::PortInMap { map: map.name.clone() }).into_iter().chain([expression])
         };
         for rule in self.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
             *rule = rule.drain(..).flat_map(split_lookup).collect();
         }
-        self.maps.extend(ports.into_values());
+        self.maps.extend(port_maps.into_values());
         self
     }
 

@@ -608,7 +608,7 @@ impl Net {
         &self,
         state: &State,
         record: &SandboxRecord,
-        shared: &SharedRules,
+        shared_rules: &SharedRules,
         linux: &mut Linux,
     ) -> Result<()> {
         if state.alone {
@@ -616,7 +616,7 @@ impl Net {
         }
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed_state = self.observe_with_shared_rules(state, shared, &mut desired_plan, scope, linux)?;
+        let mut observed_state = self.observe_with_shared_rules(state, shared_rules, &mut desired_plan, scope, linux)?;
         desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();
@@ -630,8 +630,8 @@ impl Net {
             ops.extend(addresses.into_iter().map(remove_address_op));
             // Only macvlan and ipvlan links are set down inside the namespace. The others are veth pairs, which are set down at their outer
             // end.
-            let shared = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
-            ops.extend(shared.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
+            let shared_links = links.into_iter().filter(|(_, link)| matches!(link.kind, LinkKind::Shared(_)));
+            ops.extend(shared_links.map(|(link, _)| Op::RaiseLink { netns: sandbox_netns.clone(), link, up: false }));
         }
         ops.extend(diff::diff(&observed_state, &desired_plan).into_iter().map(|op| match op {
             Op::RemoveLink { netns: netns_id, link } => Op::RaiseLink { netns: netns_id, link, up: false },
@@ -640,7 +640,7 @@ impl Net {
         apply::execute_best_effort(linux, &ops)?;
         // A killed connect can leave a namespace file without a namespace.
         netns::remove(&record.sandbox.namespace)?;
-        if matches!(shared, SharedRules::Known(_)) {
+        if matches!(shared_rules, SharedRules::Known(_)) {
             self.allow_bridge_forwarding(state, linux);
             self.save_fingerprint(state, linux);
             if is_host_firewall_missing(&observed_state) {

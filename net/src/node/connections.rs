@@ -78,7 +78,7 @@ impl StaleConnections {
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
         let removed_backends =
-            self.lost.as_mut().map(|lost| lost.extract_if(.., |lost| !is_endpoint_reachable(intent, lost)).collect());
+            self.lost.as_mut().map(|endpoints| endpoints.extract_if(.., |endpoint| !is_endpoint_reachable(intent, endpoint)).collect());
         let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
             (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed_namespaces = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
@@ -272,27 +272,27 @@ fn flush_local_udp_flows(
 fn flush_lost_backend_connections(
     node: &NodeRecord,
     linux: &mut Linux,
-    lost: Option<&[OverlayEndpoint]>,
+    lost_endpoints: Option<&[OverlayEndpoint]>,
     changed_namespaces: &BTreeSet<NetnsId>,
     drain_pass: &DrainPass,
 ) {
-    if lost.is_some_and(<[_]>::is_empty) {
+    if lost_endpoints.is_some_and(<[_]>::is_empty) {
         return;
     }
     let has_changed_balancer = |network: &&OverlayIntent| {
         network.lb_address.is_some() && changed_namespaces.contains(&plan::balancer_namespace(network))
     };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
-        let addresses_on_network = |lost: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            lost.iter()
-                .filter(|lost| may_have_stale_connections(&node.intent, network, lost))
-                .map(|lost| lost.address)
+        let addresses_on_network = |endpoints: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
+            endpoints.iter()
+                .filter(|endpoint| may_have_stale_connections(&node.intent, network, endpoint))
+                .map(|endpoint| endpoint.address)
                 .collect()
         };
-        let lost = lost.map(addresses_on_network);
-        let source_filter = match &lost {
-            Some(lost) if lost.is_empty() => continue,
-            Some(lost) if lost.len() == 1 && network.ipv6_subnet.is_none() => lost.first().copied(),
+        let lost_addresses = lost_endpoints.map(addresses_on_network);
+        let source_filter = match &lost_addresses {
+            Some(addresses) if addresses.is_empty() => continue,
+            Some(addresses) if addresses.len() == 1 && network.ipv6_subnet.is_none() => addresses.first().copied(),
             _ => None,
         };
         let is_serving = |backend| {
@@ -304,7 +304,7 @@ fn flush_lost_backend_connections(
             let Some(backend) = network.canonical_ipv4(connection.reply_source) else { return false };
             connection.is_dnat()
                 && network.subnet_containing(backend).is_some()
-                && lost.as_ref().is_none_or(|lost| lost.contains(&backend))
+                && lost_addresses.as_ref().is_none_or(|addresses| addresses.contains(&backend))
                 && is_serving(backend)
                     .is_none_or(|is_serving| !is_serving && drain_pass.should_move_connection(connection))
         });

@@ -424,26 +424,26 @@ impl Net {
         let KernelCache { plan, unsettled: previously_failed, .. } = std::mem::take(&mut applied_state.cache);
         let plan =
             plan.map_or_else(|| self.desired_plan(&applied_state.state, kernel_handle).map(|(plan, _)| plan), Ok)?;
-        let lost = applied_state
+        let lost_backends = applied_state
             .record
             .intent
             .endpoints_that_stop_serving(&record.intent)
-            .filter(|lost| lost.service.is_some());
+            .filter(|endpoint| endpoint.service.is_some());
         let balancers_losing_backends: BTreeSet<NetnsId> =
-            lost.filter_map(|lost| record.overlay_network(&lost.network)).map(plan::balancer_namespace).collect();
+            lost_backends.filter_map(|endpoint| record.overlay_network(&endpoint.network)).map(plan::balancer_namespace).collect();
         let has_failed = |(netns, _): &(NetnsId, NetnsState)| previously_failed.contains(netns);
-        let (retry_namespaces, cached_state): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (retry_namespaces, cached_namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
             plan.namespaces.into_iter().partition(has_failed);
-        let cached_state = Plan { namespaces: cached_state };
+        let cached_state = Plan { namespaces: cached_namespaces };
         let (desired_plan, mut scope) = self.desired_plan(state, kernel_handle)?;
         scope.retain(|netns, _| {
             previously_failed.contains(netns)
                 || cached_state.namespaces.get(netns) != desired_plan.namespaces.get(netns)
         });
         let is_netns_in_scope = |(netns, _): &(NetnsId, NetnsState)| scope.contains_key(netns);
-        let (changed_plan, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (changed_namespaces, mut namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
             desired_plan.namespaces.into_iter().partition(is_netns_in_scope);
-        let changed_plan = Plan { namespaces: changed_plan };
+        let changed_plan = Plan { namespaces: changed_namespaces };
         let mut observed_state = observe::observe_kernel_state(kernel_handle, &scope, &changed_plan, cached_state)?;
         observed_state
             .namespaces

@@ -64,7 +64,7 @@ impl PartialPlan {
             changed_endpoints().map(|endpoint| &endpoint.network).chain(services.iter().map(|(network, _)| network));
         let endpoint_delta =
             |(old, new): &Difference<'_, OverlayEndpoint>| old.or(*new).map(|endpoint| (endpoint.key(), new.cloned()));
-        let service_with_fwmark = |(before, updated_service): &Difference<'_, ServiceIntent>| {
+        let find_service_and_fwmark = |(before, updated_service): &Difference<'_, ServiceIntent>| {
             let service_with_fwmark =
                 updated_service.and_then(|service| Some((Arc::clone(service), new.service_firewall_mark(service)?)));
             before.or(*updated_service).map(|service| (service.key(), service_with_fwmark))
@@ -75,7 +75,7 @@ impl PartialPlan {
             networks: networks.cloned().collect(),
             changes: RecordChanges {
                 entries: endpoint_diffs.iter().filter_map(endpoint_delta).collect(),
-                others: service_diffs.iter().filter_map(service_with_fwmark).collect(),
+                others: service_diffs.iter().filter_map(find_service_and_fwmark).collect(),
             },
         })
     }

@@ -330,8 +330,8 @@ fn drop_spoofed_frames(match_assigned: impl Fn(SourceField) -> Vec<Rule>) -> Vec
             }
             _ => field.match_frames(),
         };
-        let address_match = match_assigned(field).into_iter();
-        address_match
+        let address_matches = match_assigned(field).into_iter();
+        address_matches
             .map(|address_match| concat_rule([frame_match.clone(), address_match, ruleset::drop_packet()]))
             .collect::<Vec<Rule>>()
     };

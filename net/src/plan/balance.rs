@@ -234,7 +234,7 @@ fn dnat_chains(
         CHOOSE_BACKEND_CHAIN.to_owned(),
         service_lookup_rules(config, TO_CHAINS, family, vmap),
     ));
-    let slot = || vec![ruleset::load_connection_mark()];
+    let load_slot = || vec![ruleset::load_connection_mark()];
     let dnat_to_backend = || vec![E::InMap { map: BACKENDS.to_owned() }, E::Dnat { family, port: false }];
     // Fall back to the service's first backend if the chosen backend index is not in the map. During an update, a packet may pick the index
     // with the old rules and look it up in the new map.
@@ -243,7 +243,7 @@ fn dnat_chains(
         Vec::from_iter(ipvs_match.map(|ipvs_match| concat_rule([ipvs_match(), ruleset::accept_packet()])));
     entry_rules.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
     entry_rules
-        .extend([concat_rule([slot(), dnat_to_backend()]), concat_rule([slot(), first_slot_mask, dnat_to_backend()])]);
+        .extend([concat_rule([load_slot(), dnat_to_backend()]), concat_rule([load_slot(), first_slot_mask, dnat_to_backend()])]);
     chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, entry_rules));
     chains
 }
@@ -260,7 +260,7 @@ fn idle_timeout_rules(service: &VirtualService) -> Vec<Rule> {
 fn snat_rules(
     config: &BalancerConfig,
     mapping: AddressMapping,
-    balanced_match: &[fn() -> Rule],
+    balanced_matches: &[fn() -> Rule],
     maps: &mut Vec<Map>,
 ) -> Vec<Rule> {
     let subnets: Vec<IpNet> = match mapping {
@@ -271,7 +271,7 @@ fn snat_rules(
     let snat_matching = |client_match: Rule| {
         let combinations = subnets
             .iter()
-            .flat_map(|subnet| balanced_match.iter().map(move |balanced_match| (*subnet, balanced_match())));
+            .flat_map(|subnet| balanced_matches.iter().map(move |balanced_match| (*subnet, balanced_match())));
         combinations
             .map(|(subnet, balanced_match)| {
                 concat_rule([

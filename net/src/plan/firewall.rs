@@ -283,7 +283,7 @@ fn allows_direct_access(network: &NetworkDefinition, family: Family) -> bool {
 fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: Family) -> Option<Map> {
     let direct_networks: BTreeSet<&NetworkId> =
         networks.iter().filter(|network| allows_direct_access(network, family)).map(|network| &network.id).collect();
-    let address = if family == Family::Ipv4 { Key::Address } else { Key::Ipv6Address };
+    let address_key = if family == Family::Ipv4 { Key::Address } else { Key::Ipv6Address };
     let sandbox_elements = |record: &SandboxRecord| {
         let endpoints = record.sandbox.endpoints.iter().filter(|endpoint| direct_networks.contains(&endpoint.network));
         let addresses: Vec<IpAddr> = endpoints
@@ -300,7 +300,7 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
     };
     let set_elements = state.sandbox_records().filter(|record| !record.closed).flat_map(sandbox_elements);
     (!direct_networks.is_empty()).then(|| {
-        antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address, Key::Protocol, Key::Port], set_elements)
+        antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address_key, Key::Protocol, Key::Port], set_elements)
     })
 }
 

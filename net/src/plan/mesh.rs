@@ -140,9 +140,9 @@ pub(super) fn add_task_ingress_rules(
         concat_rule([match_outgoing(), vec![ruleset::load_connection_mark(), E::SetMark { register: 0 }]]),
     ];
     let accept_only = |accepted_matches: Vec<Rule>| -> Vec<Rule> {
-        let accepted_matches =
+        let accept_rules =
             accepted_matches.into_iter().map(|rule_match| concat_rule([rule_match, ruleset::accept_packet()]));
-        accepted_matches.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
+        accept_rules.chain([concat_rule([match_transports(), ruleset::drop_packet()])]).collect()
     };
     let input_rules = [ruleset::match_incoming_link(&attached_endpoint.interface, false), ruleset::is_dnat()];
     let input_rules = accept_only(input_rules.into_iter().chain(untranslated_rules).collect());

@@ -157,14 +157,14 @@ fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
                     4 + container_index,
                 ));
                 let (target, protocol) = (80, PortProtocol::Tcp);
-                let port = |published_port| PublishedPort {
+                let to_published_port = |published_port| PublishedPort {
                     host_ip: None,
                     published: published_port,
                     target,
                     protocol,
                     masquerade: false,
                 };
-                endpoint.published = (8080..8083).map(port).collect();
+                endpoint.published = (8080..8083).map(to_published_port).collect();
                 sandbox.endpoints.push(endpoint);
             }
         }
@@ -286,11 +286,11 @@ fn neighbouring(seed_bytes: &[u8], other: &[u8], retention_choices: &[u8]) -> (S
     let mut states = (full_state.clone(), State { node, ..full_state });
     // Keep the containers of network `one` in both states. Adding or removing a network's only container adds or removes the whole network,
     // and this test covers only changes to service backends.
-    let must_keep = |stored_record: &SandboxRecord| {
-        stored_record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"))
+    let must_keep = |record: &SandboxRecord| {
+        record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"))
     };
     for generated_state in [&mut states.0, &mut states.1] {
-        generated_state.sandboxes.retain(|_, stored_record| must_keep(stored_record) || retention_choices.mostly(4));
+        generated_state.sandboxes.retain(|_, record| must_keep(record) || retention_choices.mostly(4));
     }
     states
 }

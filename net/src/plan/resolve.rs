@@ -234,11 +234,11 @@ fn resolve_endpoint(state: &State, intent: &EndpointIntent, previous_endpoint: O
         network: network_name.clone(),
         reason: format!("{subnet} is not a subnet"),
     })?;
-    let mac = || match &ipv6 {
+    let default_mac = || match &ipv6 {
         Some(ipv6) if address.addr().is_unspecified() => names::mac_of_ipv6(ipv6.address.addr()),
         _ => names::mac_of(address.addr()),
     };
-    let mac = intent.mac.unwrap_or_else(mac);
+    let mac = intent.mac.unwrap_or_else(default_mac);
     if intent.mac.is_some() && previous_endpoint.is_none() {
         reject_duplicate_mac(state, intent.network.id(), mac)?;
     }

@@ -71,20 +71,20 @@ pub(crate) fn allocate_host_ports(
     for mapping in mappings {
         let mut host_ips = host_addresses_for_mapping(intent, mapping, families)?;
         host_ips.retain(|host| !is_routed(*host));
-        let previous = previous_ports.iter().filter(|old_port| {
+        let matching_ports = previous_ports.iter().filter(|old_port| {
             host_ips.contains(&old_port.host_ip)
                 && old_port.container_port == mapping.container_port
                 && old_port.protocol == mapping.protocol
                 && mapping.host_port.is_none_or(|port| port == old_port.host_port)
                 && !bound_ports.contains(old_port)
         });
-        let previous: Vec<&BoundPort> = previous.collect();
+        let reusable_ports: Vec<&BoundPort> = matching_ports.collect();
         let earlier_ports = bound_ports.clone();
-        let allocate_on = |host: IpAddr, port: u16| match previous
+        let allocate_on = |host: IpAddr, port: u16| match reusable_ports
             .iter()
             .find(|old_port| old_port.host_ip == host && old_port.host_port == port)
         {
-            Some(previous) => Ok(BoundPort::clone(previous)),
+            Some(bound_port) => Ok(BoundPort::clone(bound_port)),
             None => check_port_available(
                 state,
                 &intent.id,
@@ -95,7 +95,7 @@ pub(crate) fn allocate_host_ports(
         };
         let allocate_on_all_hosts =
             |port: u16| host_ips.iter().map(|host| allocate_on(*host, port)).collect::<Result<Vec<BoundPort>>>();
-        let previous_port = previous.first().map(|previous| previous.host_port);
+        let previous_port = reusable_ports.first().map(|bound_port| bound_port.host_port);
         bound_ports.extend(match mapping.host_port {
             Some(port) => allocate_on_all_hosts(port)?,
             None => take_first_free_port(

@@ -88,7 +88,7 @@ pub fn run_userland_proxy(
     };
     net.enter_rootless_netns()?;
     let net = Arc::new(net);
-    let target = |port| Target { net: Arc::clone(&net), id: id.clone(), port };
+    let target_for_port = |port| Target { net: Arc::clone(&net), id: id.clone(), port };
     let to_error = |source| Error::Observe { what: "published ports", place: "the machine".to_owned(), source };
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(to_error)?;
@@ -96,9 +96,9 @@ pub fn run_userland_proxy(
         let mut tasks = JoinSet::new();
         for (port, port_listener) in listeners {
             match port_listener {
-                PortListener::Stream(listener) => tasks.spawn(proxy_tcp_listener(listener, target(port))),
+                PortListener::Stream(listener) => tasks.spawn(proxy_tcp_listener(listener, target_for_port(port))),
                 PortListener::Datagram(socket) => {
-                    let target = target(port);
+                    let target = target_for_port(port);
                     tasks.spawn(proxy_udp(socket, move || target.look_up_container_address()))
                 }
             };

@@ -107,9 +107,9 @@ impl Scan {
     /// `observe_scope`, so that they are not read from the kernel.
     pub(crate) fn plan_left_to_observe(&self, desired: &Plan, observe_scope: &mut Scope) -> Plan {
         observe_scope.retain(|netns, _| !self.skipped.contains(netns));
-        let remaining_plan = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
+        let remaining_namespaces = desired.namespaces.iter().filter(|(netns, _)| !self.skipped.contains(netns));
         let mut remaining_plan = Plan {
-            namespaces: remaining_plan.map(|(netns, netns_state)| (netns.clone(), netns_state.clone())).collect(),
+            namespaces: remaining_namespaces.map(|(netns, netns_state)| (netns.clone(), netns_state.clone())).collect(),
         };
         let skipped_plans = self.skipped.iter().filter(|_| self.with_ports).filter_map(|netns| self.shares.get(netns));
         for host_side_state in skipped_plans.filter_map(|(_, netns_plan)| netns_plan.namespaces.get(&NetnsId::Host)) {

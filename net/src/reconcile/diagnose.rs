@@ -265,11 +265,11 @@ fn remote_balancer_addresses(record: &NodeRecord, network: &OverlayIntent) -> Ve
 fn check_duplicate_node_addresses(record: &NodeRecord) -> Vec<Finding> {
     let mut findings = Vec::new();
     for network in record.intent.networks.iter().filter(|network| network.ingress) {
-        let mut node_count: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
+        let mut node_counts: BTreeMap<Ipv4Addr, usize> = BTreeMap::new();
         for (node, _) in remote_balancer_addresses(record, network) {
-            *node_count.entry(node).or_default() += 1;
+            *node_counts.entry(node).or_default() += 1;
         }
-        for (node, node_count) in node_count.into_iter().filter(|(_, node_count)| *node_count > 1) {
+        for (node, node_count) in node_counts.into_iter().filter(|(_, node_count)| *node_count > 1) {
             findings.push(Finding::new(
                 format!("{node_count} nodes have the address {node}"),
                 "give each node its own address, and rejoin it with --advertise-addr",

@@ -135,15 +135,15 @@ pub(crate) fn remove_invalid_members(
         validation_result.map_err(|error| errors.push((endpoint.network.clone(), error))).is_ok()
     });
     let desired_services = intent.services.clone();
-    let previous_version = |service: &ServiceIntent| previous_intent?.service(&service.network, &service.id);
+    let find_previous_version = |service: &ServiceIntent| previous_intent?.service(&service.network, &service.id);
     let port_keys = |service: &ServiceIntent| -> BTreeSet<_> {
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
     let mut port_owners = BTreeMap::new();
-    for (current, previous) in desired_services.iter().filter_map(|service| Some((service, previous_version(service)?)))
+    for (desired_service, previous_service) in desired_services.iter().filter_map(|service| Some((service, find_previous_version(service)?)))
     {
         port_owners
-            .extend(port_keys(current).intersection(&port_keys(previous)).map(|number| (*number, current.key())));
+            .extend(port_keys(desired_service).intersection(&port_keys(previous_service)).map(|number| (*number, desired_service.key())));
     }
     let mut validate_service = |service: &ServiceIntent| {
         let mut claimed_ports = BTreeSet::new();
@@ -155,7 +155,7 @@ pub(crate) fn remove_invalid_members(
     let rejected_services: Vec<_> =
         desired_services.iter().filter_map(|service| Some((service, validate_service(service).err()?))).collect();
     for (service, error) in rejected_services {
-        match previous_version(service).filter(|previous_version| validate_service(previous_version).is_ok()) {
+        match find_previous_version(service).filter(|previous_version| validate_service(previous_version).is_ok()) {
             Some(previous_version) => intent.services.insert(previous_version.clone()),
             None => intent.services.remove(&service.key()),
         };

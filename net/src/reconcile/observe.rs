@@ -308,9 +308,9 @@ fn observe_routes(
     netns_state: &mut NetnsState,
 ) -> Result<()> {
     let socket = linux.route_socket(netns)?;
-    let planned = || desired.into_iter().flat_map(|desired| &desired.routes);
+    let planned_routes = || desired.into_iter().flat_map(|desired| &desired.routes);
     let mut observed = Vec::new();
-    for family in address_families_to_observe(planned().map(|route| route.destination.addr())) {
+    for family in address_families_to_observe(planned_routes().map(|route| route.destination.addr())) {
         observed.extend(route::list_main_table_routes(socket, family).map_err(observe_error("routes", netns))?);
     }
     observed.retain(|observed| !observed.by_kernel && observed.link != 0);
@@ -327,7 +327,7 @@ fn observe_routes(
             NetnsScope::Sandbox { .. } if observed.destination.prefix_len() == 0 => {
                 netns_state.links.contains_key(&link.name)
             }
-            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned().any(|planned| *planned == route),
+            NetnsScope::Sandbox { .. } | NetnsScope::Links { .. } => planned_routes().any(|planned| *planned == route),
         };
         if is_managed {
             netns_state.routes.insert(route);

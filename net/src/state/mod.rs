@@ -186,12 +186,12 @@ pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, service
         // A range with as many marks as there are existing and new services together always contains enough free marks.
         let mut is_mark_free = vec![true; firewall_marks.len() + new_keys.len()];
         for mark in firewall_marks.values() {
-            if let Some(is_mark_free) = is_mark_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
-                *is_mark_free = false;
+            if let Some(is_free) = is_mark_free.get_mut(mark.wrapping_sub(FIRST_MARK) as usize) {
+                *is_free = false;
             }
         }
         let free_marks =
-            (FIRST_MARK..).zip(is_mark_free).filter_map(|(mark, is_mark_free)| is_mark_free.then_some(mark));
+            (FIRST_MARK..).zip(is_mark_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
         firewall_marks.extend(new_keys.into_iter().zip(free_marks));
     }
     firewall_marks

@@ -175,9 +175,9 @@ fn complete(mut options: Options, traefik_service: Option<&Service>) -> Options 
     let Some(service) = traefik_service.filter(|service| !service.ports.is_empty()) else { return options };
     for name in flat::children(&options, "entrypoints") {
         let Some(port) = address_port(&options, &name) else { continue };
-        let published_port =
+        let published_ports =
             service.ports.iter().filter(|(target, _)| *target == port).map(|(_, published_port)| *published_port);
-        let published_port = published_port.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
+        let published_port = published_ports.max_by_key(|port| [80, 443].contains(port)).unwrap_or(0);
         options.entry(format!("entrypoints.{name}.publishedport")).or_insert_with(|| published_port.to_string());
     }
     options

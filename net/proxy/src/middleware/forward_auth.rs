@@ -38,7 +38,7 @@ pub(crate) struct ForwardAuth {
 impl ForwardAuth {
     pub(super) fn new(auth: &skep_routes::ForwardAuth, upstreams: &mut Upstreams) -> Result<Self, CompileError> {
         let url: Uri = auth.url.parse()?;
-        let names = |names: &[String]| names.iter().map(|name| name.parse()).collect::<Result<Vec<HeaderName>, _>>();
+        let parse_header_names = |names: &[String]| names.iter().map(|name| name.parse()).collect::<Result<Vec<HeaderName>, _>>();
         Ok(Self {
             destination: match &auth.target {
                 Some(target) => upstreams.service(target)?,
@@ -46,8 +46,8 @@ impl ForwardAuth {
             },
             host: url.authority().ok_or("the forward-auth URL has no host")?.as_str().parse()?,
             path: with_path(&url, url.path()).map_err(|_| "the forward-auth URL has an invalid path")?,
-            request_headers: names(&auth.request_headers)?,
-            response_headers: names(&auth.response_headers)?,
+            request_headers: parse_header_names(&auth.request_headers)?,
+            response_headers: parse_header_names(&auth.response_headers)?,
             response_headers_regex: auth.response_headers_regex.as_deref().map(compile_regex).transpose()?,
             sign_in_url: auth.sign_in_url.as_deref().map(str::parse).transpose()?,
             options: auth.clone(),

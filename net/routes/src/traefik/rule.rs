@@ -53,8 +53,8 @@ impl Rule {
     /// One condition, such as `Host`, with alternative arguments.
     pub(super) fn condition(name: &str, arguments: &[String], syntax: Syntax) -> Self {
         let lowercase_name = name.to_ascii_lowercase();
-        let host = |host| Matcher { host, ..Matcher::default() };
-        let path = |path| Matcher { path, ..Matcher::default() };
+        let host_matcher = |host| Matcher { host, ..Matcher::default() };
+        let path_matcher = |path| Matcher { path, ..Matcher::default() };
         if lowercase_name == "clientip" {
             let networks: Result<Vec<_>> = arguments.iter().map(|text| values::network(text)).collect();
             return networks.map_or_else(Self::unsupported, Self::clients);
@@ -66,14 +66,14 @@ impl Rule {
         }
         let parse_alternative = |text: &String| {
             let matcher = match lowercase_name.as_str() {
-                "host" | "hostheader" => values::host(text).map(host),
-                "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host),
+                "host" | "hostheader" => values::host(text).map(host_matcher),
+                "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host_matcher),
                 "hostregexp" => host_regex(text, has_template(&lowercase_name, text)),
                 "path" if has_template(&lowercase_name, text) => path_template(text, "$"),
-                "path" => values::path(text).map(PathMatch::Exact).map(path),
+                "path" => values::path(text).map(PathMatch::Exact).map(path_matcher),
                 "pathprefix" if has_template(&lowercase_name, text) => path_template(text, ""),
                 "pathprefix" if text == "/" => Ok(Matcher::default()),
-                "pathprefix" => values::path_prefix(text).map(PathMatch::Prefix).map(path),
+                "pathprefix" => values::path_prefix(text).map(PathMatch::Prefix).map(path_matcher),
                 "pathregexp" => path_regex(text),
                 "method" => checked_test(RequestTest::Method(text.to_ascii_uppercase())),
                 _ => Err(error!(

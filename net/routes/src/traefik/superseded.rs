@@ -37,7 +37,7 @@ impl SupersededFrontends {
                 (frontend.host == HostMatch::Any || [&frontend.host, &router.host, &HostMatch::Any].contains(&&other.host))
                     && contains(&other.path, &frontend.path)
             };
-            let is_public_host = matches!((&frontend.host, &router.host), (HostMatch::Exact(frontend_prefix), HostMatch::Exact(router_prefix)) if frontend_prefix != router_prefix)
+            let is_public_host = matches!((&frontend.host, &router.host), (HostMatch::Exact(frontend_host), HostMatch::Exact(router_host)) if frontend_host != router_host)
                 && self.open.iter().any(|unrestricted_matcher| unrestricted_matcher.host == router.host);
             let (frontend_prefix, router_prefix) = (prefix(&frontend.path), prefix(&router.path));
             (frontend_prefix.starts_with(router_prefix) || router_prefix.starts_with(frontend_prefix)) && !is_public_host && !restricted_routers.iter().any(replaces_frontend)

@@ -38,9 +38,9 @@ fn empty_rule(family: Family) -> RuleMessage {
 /// Returns the IP addresses, in the given family, of the load balancers for which a policy route sends replies through the interface
 /// `link_index`.
 pub(crate) fn list_return_routes(socket: &RouteSocket, family: Family, link_index: u32) -> io::Result<Vec<IpAddr>> {
-    let rule = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
+    let mark_from_packet = |packet| if let Packet::NewRule(rule) = packet { rule_mark(&rule) } else { None };
     let rule_marks: BTreeSet<u32> =
-        socket.dump_objects(&Packet::GetRule(empty_rule(family)), rule)?.into_iter().collect();
+        socket.dump_objects(&Packet::GetRule(empty_rule(family)), mark_from_packet)?.into_iter().collect();
     if rule_marks.is_empty() {
         return Ok(Vec::new());
     }

@@ -195,8 +195,8 @@ pub(crate) enum NewLink<'a> {
 
 /// All links of the namespace.
 pub(crate) fn list_links(socket: &RouteSocket) -> io::Result<Vec<KernelLink>> {
-    let link = |packet| if let Packet::NewLink(link) = packet { parse_link(link) } else { None };
-    socket.dump_objects(&Packet::GetLink(LinkMessage::default()), link)
+    let link_from_packet = |packet| if let Packet::NewLink(link) = packet { parse_link(link) } else { None };
+    socket.dump_objects(&Packet::GetLink(LinkMessage::default()), link_from_packet)
 }
 
 /// The link of this name.
@@ -470,13 +470,13 @@ fn list_addresses<T>(
     let parse_address = |packet| {
         let Packet::NewAddress(message) = packet else { return None };
         // Only IPv4 has both the `Local` and `Address` attributes; there, `Address` is the peer of a point-to-point link.
-        let address = |attribute: &AddressAttribute| match (family, attribute) {
+        let address_from_attribute = |attribute: &AddressAttribute| match (family, attribute) {
             (Family::Ipv4, AddressAttribute::Local(address)) | (Family::Ipv6, AddressAttribute::Address(address)) => {
                 Some(*address)
             }
             _ => None,
         };
-        let address = message.attributes.iter().find_map(address)?;
+        let address = message.attributes.iter().find_map(address_from_attribute)?;
         select_address(&message.header, IpNet::new(address, message.header.prefix_len).ok()?)
     };
     let mut request = AddressMessage::default();
@@ -539,7 +539,7 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
         Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
         Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let address = |address: &RouteAddress| match address {
+    let to_ip_address = |address: &RouteAddress| match address {
         RouteAddress::Inet(address) => Some(IpAddr::from(*address)),
         RouteAddress::Inet6(address) => Some(IpAddr::from(*address)),
         _ => None,
@@ -549,8 +549,8 @@ fn parse_route(message: RouteMessage, family: Family) -> Option<KernelRoute> {
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Table(id) => table = *id,
-            RouteAttribute::Destination(destination_attr) => destination = address(destination_attr)?,
-            RouteAttribute::Gateway(gateway_attr) => gateway = address(gateway_attr),
+            RouteAttribute::Destination(destination_attr) => destination = to_ip_address(destination_attr)?,
+            RouteAttribute::Gateway(gateway_attr) => gateway = to_ip_address(gateway_attr),
             RouteAttribute::Oif(index) => link = *index,
             _ => {}
         }

@@ -147,8 +147,8 @@ fn new_conntrack_message(message_type: u16, family: u8) -> Message {
 /// Parses an address from a conntrack tuple; the attribute type differs per family.
 fn parse_tuple_address(tuple: Attributes<'_>, ipv4: u16, ipv6: u16) -> Option<IpAddr> {
     let addresses = tuple.get(CTA_TUPLE_IP)?.nested();
-    let ipv6 = || Some(IpAddr::from(<[u8; 16]>::try_from(addresses.get(ipv6)?.payload).ok()?));
-    addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(ipv6)
+    let parse_ipv6 = || Some(IpAddr::from(<[u8; 16]>::try_from(addresses.get(ipv6)?.payload).ok()?));
+    addresses.get(ipv4).and_then(|address| address.ipv4()).map(IpAddr::from).or_else(parse_ipv6)
 }
 
 /// Parses a port from a conntrack tuple, if the protocol has ports.

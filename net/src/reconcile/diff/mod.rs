@@ -353,17 +353,17 @@ fn sync_virtual_services(
         if old_backends.is_none() {
             ops.push(Op::AddService { netns: clone_netns(), mark: *fwmark });
         }
-        let current =
+        let current_method =
             if old_backends.is_some() { old_state.balances.get(fwmark).copied() } else { Some(Balance::default()) };
         if let Some(balance_method) =
-            new_state.balances.get(fwmark).copied().filter(|balance_method| current != Some(*balance_method))
+            new_state.balances.get(fwmark).copied().filter(|balance_method| current_method != Some(*balance_method))
         {
             ops.push(Op::SetBalance { netns: clone_netns(), mark: *fwmark, balance: balance_method });
         }
         for (backend, weight) in backends {
-            let current = old_backends.and_then(|old_backends| old_backends.get(backend));
-            let is_draining = *weight == 0 && current.is_some();
-            if current != Some(weight) && !is_draining {
+            let current_weight = old_backends.and_then(|old_backends| old_backends.get(backend));
+            let is_draining = *weight == 0 && current_weight.is_some();
+            if current_weight != Some(weight) && !is_draining {
                 ops.push(Op::SetBackend { netns: clone_netns(), mark: *fwmark, backend: *backend, weight: *weight });
             }
         }

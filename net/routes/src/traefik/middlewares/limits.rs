@@ -55,12 +55,12 @@ fn source(options: &mut Labels) -> Result<Option<RequestSource>> {
 }
 
 pub(super) fn rate_limit(options: &mut Labels) -> Result<Option<Middleware>> {
-    let period = |text: &str| {
+    let parse_period = |text: &str| {
         if values::is_digits(text) { values::milliseconds(&format!("{text}s")) } else { values::milliseconds(text) }
     };
     let limit = RateLimit {
         requests: options.optional("average", values::number)?.unwrap_or(0),
-        period_ms: options.optional("period", period)?.filter(|period| *period > 0).unwrap_or(1000),
+        period_ms: options.optional("period", parse_period)?.filter(|period| *period > 0).unwrap_or(1000),
         burst: options.optional("burst", values::number::<u32>)?.unwrap_or(1).max(1),
     };
     let middleware = match source(options)? {
@@ -98,6 +98,6 @@ pub(super) fn buffering(options: &mut Labels) -> Result<Vec<Middleware>> {
         let message = format!("a response without Content-Length is limited to {limit_mib} MiB");
         options.warn("maxresponsebodybytes", message);
     }
-    let read_limit = max_request_bytes.map(Middleware::MaxBody);
-    Ok(read_limit.into_iter().chain([Middleware::Buffer { max_response_bytes }]).collect())
+    let body_limit = max_request_bytes.map(Middleware::MaxBody);
+    Ok(body_limit.into_iter().chain([Middleware::Buffer { max_response_bytes }]).collect())
 }

@@ -31,7 +31,7 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
     let (content_encodings, default_encoding) =
         (options.list("encodings", parse_name)?, options.list("defaultencoding", parse_name)?);
     for (key, names) in [("encodings", &content_encodings), ("defaultencoding", &default_encoding)] {
-        if names.iter().any(|parse_name| parse_name != "gzip") {
+        if names.iter().any(|name| name != "gzip") {
             options.warn(key, "the proxy compresses only with gzip");
         }
     }
@@ -43,7 +43,7 @@ pub(super) fn compress(options: &mut Labels) -> Result<Option<Middleware>> {
             .filter(|bytes| *bytes > 0),
         by_default: default_encoding == ["gzip"],
     };
-    let allows_gzip = content_encodings.is_empty() || content_encodings.iter().any(|parse_name| parse_name == "gzip");
+    let allows_gzip = content_encodings.is_empty() || content_encodings.iter().any(|encoding| encoding == "gzip");
     let middleware = if compression == Compression::default() {
         Middleware::Compress
     } else {
