@@ -71,7 +71,7 @@ impl Helper {
         input: Option<BorrowedFd<'_>>,
         output: Option<BorrowedFd<'_>>,
     ) -> io::Result<()> {
-        let to_cstring = |to_cstring: OsString| CString::new(to_cstring.into_vec());
+        let to_cstring = |text: OsString| CString::new(text.into_vec());
         let program = Program {
             // In a user namespace, the existing mount flags are locked and must be kept.
             read_only_bind_flags: self

@@ -234,16 +234,16 @@ pub(super) fn with_selinux_label(options: &str, label: &str) -> String {
 /// The image's `/proc`, `/sys` and `/dev` must be plain directories: a symlink would redirect the container's mounts, and their masks,
 /// elsewhere (CVE-2019-19921).
 fn require_directory(root: &Root, name: &str) -> Result<()> {
-    let problem = |problem: String| KernelError::UnsafePath { path: name.to_owned(), problem };
+    let unsafe_path_error = |problem: String| KernelError::UnsafePath { path: name.to_owned(), problem };
     match root.resolve_path(name, Links::Refuse, Missing::MakeDirectory) {
         Ok(fd) => match fstat(&fd) {
             Ok(status) if file_type_of(&status) == SFlag::S_IFDIR => Ok(()),
-            _ => Err(problem("is not a directory".to_owned())),
+            _ => Err(unsafe_path_error("is not a directory".to_owned())),
         },
         Err(error) if error.raw_os_error() == Some(libc::ELOOP) => {
-            Err(problem("is a symbolic link, which is not allowed".to_owned()))
+            Err(unsafe_path_error("is a symbolic link, which is not allowed".to_owned()))
         }
-        Err(error) => Err(problem(format!("cannot be used: {error}"))),
+        Err(error) => Err(unsafe_path_error(format!("cannot be used: {error}"))),
     }
 }
 
@@ -605,13 +605,13 @@ pub(super) fn make_working_directory(root: &Root, cwd: &str) -> Result<()> {
     if cwd == "/" || matches!(cwd.split('/').find(|part| !part.is_empty()), Some("proc" | "sys")) {
         return Ok(());
     }
-    let problem = |problem: String| KernelError::UnsafePath { path: cwd.to_owned(), problem };
+    let unsafe_path_error = |problem: String| KernelError::UnsafePath { path: cwd.to_owned(), problem };
     let fd = root
         .resolve_path(cwd, Links::Follow, Missing::MakeDirectory)
-        .map_err(|error| problem(format!("cannot be made the working directory: {error}")))?;
+        .map_err(|error| unsafe_path_error(format!("cannot be made the working directory: {error}")))?;
     match fstat(&fd) {
         Ok(status) if file_type_of(&status) == SFlag::S_IFDIR => Ok(()),
-        _ => Err(problem("cannot be the working directory: not a directory".to_owned())),
+        _ => Err(unsafe_path_error("cannot be the working directory: not a directory".to_owned())),
     }
 }
 

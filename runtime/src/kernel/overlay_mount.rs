@@ -79,7 +79,7 @@ fn mount_overlay_with_options(rootfs: &Rootfs, options: &str) -> nix::Result<()>
         match try_mount(&format!("{options},volatile")) {
             // Kernels before 5.10 do not support `volatile`.
             Err(nix::Error::EINVAL) => {}
-            other => return other,
+            result => return result,
         }
     }
     try_mount(options)

@@ -100,10 +100,10 @@ impl Runtime {
         }
         let default_range = default_range?;
         // Skip namespace owners that do not exist yet. That error is reported at start.
-        let owner_ranges = dependencies::namespace_owners(config).filter_map(|other| self.record(other).ok());
-        let mut owner_ranges = owner_ranges.map(|(record, _)| record.resolved.own_ids);
+        let owner_records = dependencies::namespace_owners(config).filter_map(|owner| self.record(owner).ok());
+        let mut owner_ranges = owner_records.map(|(record, _)| record.resolved.own_ids);
         let first_range = owner_ranges.next();
-        if first_range.is_some_and(|first_range| owner_ranges.any(|other| other != first_range)) {
+        if first_range.is_some_and(|first_range| owner_ranges.any(|range| range != first_range)) {
             return config_error("cannot share namespaces of containers that are in different user namespaces");
         }
         if first_range == Some(None) && (is_userns_auto || default_range.is_some()) {
@@ -246,7 +246,7 @@ fn subordinate_range(user: &str) -> Option<OwnIds> {
 
 /// The first unused range of this size.
 fn find_free_range(pool: OwnIds, size: u32, allocated_ranges: &[OwnIds]) -> Option<OwnIds> {
-    let subrange = |offset: u32| {
+    let subrange_at = |offset: u32| {
         offset.checked_add(size).filter(|end| *end <= pool.count)?;
         Some(OwnIds { user: pool.user.checked_add(offset)?, group: pool.group.checked_add(offset)?, count: size })
     };
@@ -268,7 +268,7 @@ fn find_free_range(pool: OwnIds, size: u32, allocated_ranges: &[OwnIds]) -> Opti
     });
     let mut start_offsets: Vec<u32> = end_offsets.chain([0]).collect();
     start_offsets.sort_unstable();
-    start_offsets.into_iter().filter_map(subrange).find(is_free)
+    start_offsets.into_iter().filter_map(subrange_at).find(is_free)
 }
 
 #[cfg(test)]

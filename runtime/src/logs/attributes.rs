@@ -101,16 +101,16 @@ pub(crate) mod tests {
 
     /// Calls `check` with a sample container named `web`.
     pub(crate) fn with_subject<T>(check: impl FnOnce(ContainerInfo<'_>) -> T) -> T {
-        let strings = |strings: &[&str]| strings.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+        let to_owned_strings = |strings: &[&str]| strings.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         check(ContainerInfo {
             id: &"0123456789abcdef".repeat(4),
             name: "web",
             image: "nginx:1",
             image_id: &format!("sha256:{}", "fedcba9876543210".repeat(4)),
             created: "2026-01-02T03:04:05Z".parse().unwrap(),
-            entrypoint: &strings(&["/entry"]),
-            cmd: &strings(&["serve", "-v"]),
-            env: &strings(&["STAGE=prod", "SECRET=x", "APP_ID=7"]),
+            entrypoint: &to_owned_strings(&["/entry"]),
+            cmd: &to_owned_strings(&["serve", "-v"]),
+            env: &to_owned_strings(&["STAGE=prod", "SECRET=x", "APP_ID=7"]),
             labels: &map(&[("tier", "web"), ("com.x.team", "a"), ("com.y", "b")]),
             host: "node1",
         })

@@ -185,14 +185,14 @@ fn parse_buffer_options(options: &mut Options<'_>) -> Result<Option<u64>> {
 
 /// Parses `max-size`, `max-file` and `compress`, whose names may have a prefix.
 fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compress_by_default: bool) -> Result<LogSettings> {
-    let name = |name: &str| format!("{prefix}{name}");
-    let is_unlimited = !compress_by_default && options.take_if_equal(&name("max-size"), "-1");
-    let size = if is_unlimited { None } else { options.take_byte_size(&name("max-size"))? };
+    let prefixed_name = |name: &str| format!("{prefix}{name}");
+    let is_unlimited = !compress_by_default && options.take_if_equal(&prefixed_name("max-size"), "-1");
+    let size = if is_unlimited { None } else { options.take_byte_size(&prefixed_name("max-size"))? };
     let has_max_size = is_unlimited || size.is_some();
-    let count = options.take_parsed(&name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
+    let count = options.take_parsed(&prefixed_name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
     let max_files = count.unwrap_or(if has_max_size && !compress_by_default { 1 } else { DEFAULT_MAX_FILES });
-    let compress = options.take_bool(&name("compress"))?;
+    let compress = options.take_bool(&prefixed_name("compress"))?;
     if compress == Some(true) && (max_files == 1 || is_unlimited) {
         let message = "compress cannot be true when max-file is less than 2 or max-size is not set";
         options.fail_unless_lenient(Error::InvalidConfig(message.to_owned()))?;

@@ -142,14 +142,14 @@ fn seccomp_filter_flags(filter: &LinuxSeccomp, uses_notify: bool) -> libc::c_ulo
     use LinuxSeccompFilterFlag::{
         SeccompFilterFlagLog, SeccompFilterFlagSpecAllow, SeccompFilterFlagTsync, SeccompFilterFlagWaitKillableRecv,
     };
-    let flag = |flag: &LinuxSeccompFilterFlag| match flag {
+    let convert_flag = |flag: &LinuxSeccompFilterFlag| match flag {
         SeccompFilterFlagLog => 2,
         SeccompFilterFlagWaitKillableRecv if uses_notify => 32,
         // Ignore the seccomp flags that would have no effect here. `WAIT_KILLABLE_RECV` needs a seccomp notify agent, `TSYNC` needs more
         // than one thread, and `SPEC_ALLOW` disables speculation restrictions that are never enabled.
         SeccompFilterFlagWaitKillableRecv | SeccompFilterFlagTsync | SeccompFilterFlagSpecAllow => 0,
     };
-    filter.flags().iter().flatten().fold(0, |flags, next_flag| flags | flag(next_flag))
+    filter.flags().iter().flatten().fold(0, |flags, next_flag| flags | convert_flag(next_flag))
 }
 
 /// The seccomp agent, if the filter has notify rules.
@@ -238,7 +238,7 @@ fn convert_scheduler(scheduler: &Scheduler) -> Result<Scheduling> {
         LinuxSchedulerPolicy::SchedIdle => 5,
         LinuxSchedulerPolicy::SchedDeadline => 6,
     };
-    let flag = |flag: &LinuxSchedulerFlag| match flag {
+    let convert_flag = |flag: &LinuxSchedulerFlag| match flag {
         LinuxSchedulerFlag::SchedResetOnFork => 1,
         LinuxSchedulerFlag::SchedFlagReclaim => 2,
         LinuxSchedulerFlag::SchedFlagDLOverrun => 4,
@@ -250,7 +250,7 @@ fn convert_scheduler(scheduler: &Scheduler) -> Result<Scheduling> {
     let priority = scheduler.priority().unwrap_or(0);
     Ok(Scheduling {
         policy,
-        flags: scheduler.flags().iter().flatten().fold(0, |flags, next_flag| flags | flag(next_flag)),
+        flags: scheduler.flags().iter().flatten().fold(0, |flags, next_flag| flags | convert_flag(next_flag)),
         nice: scheduler.nice().unwrap_or(0),
         priority: u32::try_from(priority)
             .map_err(|_| Error::Invalid(format!("invalid scheduler priority {priority}")))?,

@@ -105,8 +105,8 @@ pub(super) fn systemd_properties(cgroups: &Paths, resources: Option<&LinuxResour
 }
 
 fn convert_device_rule(device_rule: &LinuxDeviceCgroup) -> Result<Vec<Rule>> {
-    let number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
-    let (major, minor) = (number(device_rule.major()), number(device_rule.minor()));
+    let to_device_number = |number: Option<i64>| number.and_then(|number| u32::try_from(number).ok());
+    let (major, minor) = (to_device_number(device_rule.major()), to_device_number(device_rule.minor()));
     let access = device_rule.access().clone().filter(|access| !access.is_empty()).unwrap_or_else(|| "rwm".to_owned());
     if !access.chars().all(|letter| "rwm".contains(letter)) {
         return Err(Error::Invalid(format!("invalid device access {access:?}")));
@@ -138,8 +138,8 @@ fn convert_resources(resources: &LinuxResources, warnings: &mut Vec<String>) -> 
     for limit in resources.hugepage_limits().iter().flatten() {
         // Limit both the usage and the reservations of huge pages.
         for (rsvd_prefix, optional) in [("", false), ("rsvd.", true)] {
-            let file = |file_suffix| format!("hugetlb.{}.{rsvd_prefix}{file_suffix}", limit.page_size());
-            let files = [&*file("limit_in_bytes"), &*file("max")];
+            let hugetlb_file = |file_suffix| format!("hugetlb.{}.{rsvd_prefix}{file_suffix}", limit.page_size());
+            let files = [&*hugetlb_file("limit_in_bytes"), &*hugetlb_file("max")];
             let setting = CgroupSetting::new("hugetlb", files, limit.limit(), "a limit of huge pages");
             requested_limits.settings.push(CgroupSetting { optional, ..setting });
         }

@@ -328,13 +328,13 @@ fn convert_memory_policy(policy_spec: &LinuxMemoryPolicy) -> Result<MemoryPolicy
         MemoryPolicyModeType::MpolPreferredMany => 5,
         MemoryPolicyModeType::MpolWeightedInterleave => 6,
     };
-    let flag = |flag: &MemoryPolicyFlagType| match flag {
+    let convert_flag = |flag: &MemoryPolicyFlagType| match flag {
         MemoryPolicyFlagType::MpolFNumaBalancing => 1 << 13,
         MemoryPolicyFlagType::MpolFRelativeNodes => 1 << 14,
         MemoryPolicyFlagType::MpolFStaticNodes => 1 << 15,
     };
     Ok(MemoryPolicy {
-        mode: policy_spec.flags().iter().flatten().fold(mode, |mode, next_flag| mode | flag(next_flag)),
+        mode: policy_spec.flags().iter().flatten().fold(mode, |mode, next_flag| mode | convert_flag(next_flag)),
         nodes: parse_bitmask(policy_spec.nodes(), NODE_WORDS, "linux.memoryPolicy.nodes")?,
     })
 }
@@ -358,11 +358,11 @@ fn convert_device(device_spec: &LinuxDevice) -> Result<Node> {
         LinuxDeviceType::P => SFlag::S_IFIFO,
         LinuxDeviceType::A => return Err(Error::Invalid(format!("the device {path} has no type"))),
     };
-    let number = |number: i64| u64::try_from(number).unwrap_or(0);
+    let to_unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
     Ok(Node {
         kind,
-        major: number(device_spec.major()),
-        minor: number(device_spec.minor()),
+        major: to_unsigned(device_spec.major()),
+        minor: to_unsigned(device_spec.minor()),
         mode: device_spec.file_mode().unwrap_or(0o666) & 0o7777,
         uid: device_spec.uid().unwrap_or(0),
         gid: device_spec.gid().unwrap_or(0),

@@ -199,7 +199,7 @@ fn reuse_or_read<T, E>(
     load_directory: &impl Fn(&Path) -> Result<T, E>,
 ) -> Result<Arc<T>, E> {
     let unchanged_entry =
-        previous_entries.remove(directory.as_os_str()).filter(|(load_directory, ..)| Some(*load_directory) == stamp);
+        previous_entries.remove(directory.as_os_str()).filter(|(cached_stamp, ..)| Some(*cached_stamp) == stamp);
     let (directory_value, is_persisted) = match unchanged_entry {
         Some((_, directory_value, is_persisted)) => (directory_value, is_persisted),
         None => (Arc::new(load_directory(&directory)?), false),

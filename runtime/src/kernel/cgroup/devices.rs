@@ -46,7 +46,7 @@ impl Rule {
             Some("c") => 'c',
             _ => return Err(format_error()),
         };
-        let number = |text: &str| match text {
+        let parse_number = |text: &str| match text {
             "*" => Ok(None),
             number => number.parse().map(Some).map_err(|_| format_error()),
         };
@@ -56,7 +56,7 @@ impl Rule {
         if !is_valid_access || fields.next().is_some() {
             return Err(format_error());
         }
-        Ok(Self { allow: true, kind: device_type, major: number(major)?, minor: number(minor)?, access })
+        Ok(Self { allow: true, kind: device_type, major: parse_number(major)?, minor: parse_number(minor)?, access })
     }
 
     /// Whether this rule matches every device that `other` matches.
@@ -79,8 +79,8 @@ impl Rule {
     }
 
     fn to_cgroup_line(&self) -> String {
-        let number = |number: Option<u32>| number.map_or_else(|| "*".to_owned(), |n| n.to_string());
-        format!("{} {}:{} {}", self.kind, number(self.major), number(self.minor), self.access)
+        let format_number = |number: Option<u32>| number.map_or_else(|| "*".to_owned(), |n| n.to_string());
+        format!("{} {}:{} {}", self.kind, format_number(self.major), format_number(self.minor), self.access)
     }
 }
 

@@ -103,7 +103,7 @@ impl Paths {
     pub(crate) fn read_resource_usage(&self) -> Result<Usage> {
         self.check_has_cgroup()?;
         let mut usage = Usage::default();
-        let (memory_usage_file, inactive_file) = match self.version() {
+        let (memory_usage_file, inactive_file_key) = match self.version() {
             1 => {
                 usage.cpu_ns = self
                     .controller_directory("cpuacct")
@@ -119,7 +119,7 @@ impl Paths {
             }
         };
         if let Some(directory) = self.controller_directory("memory") {
-            let inactive_file = read_keyed_value(&directory.join("memory.stat"), inactive_file);
+            let inactive_file = read_keyed_value(&directory.join("memory.stat"), inactive_file_key);
             usage.memory_bytes = read_number(&directory.join(memory_usage_file)).saturating_sub(inactive_file);
         }
         for traffic in self.read_block_io_stats() {

@@ -183,8 +183,8 @@ impl Profile {
     pub(super) fn architectures(&self) -> Vec<Architecture> {
         let native_arch = Architecture::native();
         let names = self.architectures.iter().flatten().map(String::as_str);
-        let arch_mapping = self.arch_map.iter().flatten();
-        let sub_architecture_names = arch_mapping
+        let arch_mappings = self.arch_map.iter().flatten();
+        let sub_architecture_names = arch_mappings
             .filter(|arch_mapping| Architecture::from_name(&arch_mapping.architecture) == Some(native_arch))
             .flat_map(|arch_mapping| arch_mapping.sub_architectures.iter().flatten().map(String::as_str));
         let mut selected_archs = vec![native_arch];

@@ -36,7 +36,7 @@ impl Decision {
     pub(super) fn allows(&self, permissions: &[&str]) -> bool {
         let permission_bit =
             |name| 1_u32.checked_shl(read_number(&format!("class/{}/perms/{name}", self.class))?.checked_sub(1)?);
-        permissions.iter().filter_map(permission_bit).all(|permission_bit| self.allowed & permission_bit != 0)
+        permissions.iter().filter_map(permission_bit).all(|bit| self.allowed & bit != 0)
     }
 }
 
