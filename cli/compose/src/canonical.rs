@@ -426,5 +426,7 @@ fn normalize_device_requests(node: Node) -> Result<Node> {
         Some("all") => Ok(Node::text(&count.position, "-1")),
         _ => Ok(count),
     };
-    normalize_items(node, |request| normalize_fields(request, &[("count", normalize_count), ("options", to_string_map)]))
+    normalize_items(node, |request| {
+        normalize_fields(request, &[("count", normalize_count), ("options", to_string_map)])
+    })
 }

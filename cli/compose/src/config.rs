@@ -241,12 +241,13 @@ fn pin_environment(project: &Project, document: &mut Value, warnings: &mut Vec<W
 /// service is not deployed.
 fn add_referenced_inactive_services(project: &Project, document: &mut Value) -> Result<()> {
     for (key, service) in &project.inactive {
-        let mut affinities = project
-            .services
-            .values()
-            .flat_map(|active_service| active_service.extensions.affinity.iter().chain(&active_service.extensions.anti_affinity));
+        let mut affinities = project.services.values().flat_map(|active_service| {
+            active_service.extensions.affinity.iter().chain(&active_service.extensions.anti_affinity)
+        });
         let mut volumes = service.volumes.iter().filter_map(|mount| project.volumes.get(mount.source.as_ref()?));
-        if affinities.any(|affinity| affinity.service == *key) || volumes.any(|volume| !volume.extensions.backup.is_empty()) {
+        if affinities.any(|affinity| affinity.service == *key)
+            || volumes.any(|volume| !volume.extensions.backup.is_empty())
+        {
             let mut service_json = output::entry_to_json(service, project.service_source(key))?;
             output::escape_dollars(&mut service_json);
             document["services"][key] = service_json;

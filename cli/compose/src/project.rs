@@ -483,11 +483,8 @@ pub fn restarts_with(service: &Service, dependency_name: &str) -> bool {
 fn add_implicit_dependencies(service: &mut Service) {
     let namespace_modes = [&service.network_mode, &service.ipc, &service.pid, &service.uts, &service.cgroup];
     let namespace_owners = namespace_modes.into_iter().flatten().filter_map(|mode| mode.strip_prefix("service:"));
-    let volume_sources = service
-        .volumes_from
-        .iter()
-        .filter(|source| !source.starts_with("container:"))
-        .map(String::as_str);
+    let volume_sources =
+        service.volumes_from.iter().filter(|source| !source.starts_with("container:")).map(String::as_str);
     let linked_services = service
         .links
         .iter()

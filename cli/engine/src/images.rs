@@ -316,9 +316,7 @@ impl Engine {
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
         log_removal_events(&runtime, &all_images, &removed);
         let removed_size = |removed: &Removed| match removed {
-            Removed::Deleted(id) => {
-                image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, size)| *size)
-            }
+            Removed::Deleted(id) => image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, size)| *size),
             Removed::Untagged(_) => None,
         };
         let space_reclaimed = removed.iter().filter_map(removed_size).sum();

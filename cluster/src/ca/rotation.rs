@@ -47,8 +47,10 @@ pub(crate) fn requested_root_ca(request: &RotateRoot, now: SystemTime) -> Result
         let text = text.trim();
         Ok::<_, CaError>(if text.is_empty() { String::new() } else { format!("{text}\n") })
     };
-    let supplied_root_ca =
-        RootKey { cert_pem: pem_to_text(&request.cert_pem, "the certificate")?, key_pem: pem_to_text(&request.key_pem, "the key")? };
+    let supplied_root_ca = RootKey {
+        cert_pem: pem_to_text(&request.cert_pem, "the certificate")?,
+        key_pem: pem_to_text(&request.key_pem, "the key")?,
+    };
     match CertificateDer::pem_slice_iter(supplied_root_ca.cert_pem.as_bytes()).filter(Result::is_ok).count() {
         1 => root_ca_from_key(supplied_root_ca),
         count => Err(CaError::GivenRoot(format!("there has to be one certificate in the file, not {count}"))),

@@ -170,8 +170,6 @@ pub(super) fn advance(identity: &mut DataIdentity, position: OriginPosition) {
         );
     }
     chain_positions.push(
-        existing_index
-            .filter(|existing_position| existing_position.sequence > position.sequence)
-            .unwrap_or(position),
+        existing_index.filter(|existing_position| existing_position.sequence > position.sequence).unwrap_or(position),
     );
 }

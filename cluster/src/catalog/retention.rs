@@ -87,15 +87,17 @@ impl BackupRequest<'_> {
         managed_snapshots: &[Snapshot<'a>],
         is_backup_intact: impl Fn(&Snapshot<'a>) -> bool,
     ) -> Result<BTreeSet<&'a str>, Error> {
-        let policies = Vec::from_iter(self.other_policies.iter().chain([self.policy]).map(|policy| (policy_key(policy), policy)));
+        let policies =
+            Vec::from_iter(self.other_policies.iter().chain([self.policy]).map(|policy| (policy_key(policy), policy)));
         let is_orphan = |snapshot: &Snapshot<'_>| policies.iter().all(|(key, _)| key != snapshot.value("policy"));
         // A volume may be empty only because its disk is missing, so the last snapshot with content is always retained.
         let last_with_content =
             managed_snapshots.iter().rfind(|snapshot| snapshot.entry.bytes > 0 && is_backup_intact(snapshot));
         let mut ids_to_retain = BTreeSet::from_iter(last_with_content.map(|snapshot| snapshot.entry.id.as_str()));
         for (key, policy) in &policies {
-            let mut policy_snapshots =
-                Vec::from_iter(managed_snapshots.iter().filter(|snapshot| snapshot.value("policy") == key || is_orphan(snapshot)));
+            let mut policy_snapshots = Vec::from_iter(
+                managed_snapshots.iter().filter(|snapshot| snapshot.value("policy") == key || is_orphan(snapshot)),
+            );
             // Apply the retention policy twice: to all backups, and then to the intact ones only. A damaged or incomplete backup is thus
             // retained for the usual time, but never causes an intact backup to be deleted.
             ids_to_retain.extend(kept_by_policy(&policy_snapshots, policy)?);

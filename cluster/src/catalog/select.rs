@@ -158,7 +158,8 @@ impl<'a> Selector<'a> {
         }));
         let mut positions = self.query.current.iter().flat_map(|current_data| &current_data.positions);
         if self.query.host.is_empty()
-            && positions.any(|position| position.origin == origin_head.origin() && position.sequence > origin_head.sequence())
+            && positions
+                .any(|position| position.origin == origin_head.origin() && position.sequence > origin_head.sequence())
         {
             self.notes.push("a newer backup of this data is no longer in the repository".to_owned());
         }
@@ -224,8 +225,9 @@ impl RestoreQuery<'_> {
         // Fail if a snapshot saved before the chosen one has a later timestamp. Ignore timestamps in the future, which are certainly wrong
         // and so prove nothing about the chosen snapshot.
         if let Some(chosen_snapshot) = earlier_snapshots.last()
-            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns()))
-                .any(|time_ns| is_clearly_later(time_ns, date_of(chosen_snapshot)) && !is_clearly_later(time_ns, self.now_ns))
+            && (earlier_snapshots.iter().map(date_of).chain(chosen_snapshot.contradicting_time_ns())).any(|time_ns| {
+                is_clearly_later(time_ns, date_of(chosen_snapshot)) && !is_clearly_later(time_ns, self.now_ns)
+            })
         {
             return Err(self.wrong_date_error(chosen_snapshot, "but was saved after one with a later date"));
         }
@@ -234,7 +236,9 @@ impl RestoreQuery<'_> {
                 Err(self.wrong_date_error(next_snapshot, IN_THE_FUTURE))
             }
             Some(next_snapshot)
-                if later_snapshots.iter().any(|later_snapshot| is_clearly_later(date_of(next_snapshot), date_of(later_snapshot))) =>
+                if later_snapshots
+                    .iter()
+                    .any(|later_snapshot| is_clearly_later(date_of(next_snapshot), date_of(later_snapshot))) =>
             {
                 Err(self.wrong_date_error(next_snapshot, "but was saved before one with an earlier date"))
             }

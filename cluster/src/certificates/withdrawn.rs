@@ -34,7 +34,9 @@ pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
     let trusted_time_ns = served_certificate.map_or(0, |entry| entry.valid_from_ns).min(now_ns);
     let outdated_records = view
         .records::<WithdrawnKey>()
-        .filter(|(key, entry)| after(entry.expires_at_ns, RETENTION) < trusted_time_ns && !expiry_by_key.contains_key(*key))
+        .filter(|(key, entry)| {
+            after(entry.expires_at_ns, RETENTION) < trusted_time_ns && !expiry_by_key.contains_key(*key)
+        })
         .map(|(key, _)| remove_record::<WithdrawnKey>(key));
     let mut actions = Vec::from_iter(outdated_records.take(TRANSACTION_ACTIONS_MAX / 2));
     for (key, expires_at_ns) in expiry_by_key {

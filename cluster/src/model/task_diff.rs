@@ -183,7 +183,10 @@ fn spec_updated_in_place(desired: &TaskSpec, task: &Task, node: Option<&Node>) -
         (&mut spec.container.configs, &desired.container.configs),
     ];
     for (current_references, desired_references) in reference_lists {
-        current_references.iter_mut().zip(desired_references).for_each(|(current, desired)| update_secret_version(current, desired));
+        current_references
+            .iter_mut()
+            .zip(desired_references)
+            .for_each(|(current, desired)| update_secret_version(current, desired));
     }
     // An unreachable node still follows its previous assignment.
     if task.node_id.is_empty() || node.is_some_and(|node| !node.is_down()) {
@@ -227,8 +230,7 @@ fn spec_matches(desired: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
 
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
 pub(crate) fn is_on_ingress_network(task: &Task) -> bool {
-    let requested_in_spec =
-        |network: &str| task.spec.networks.iter().any(|attachment| attachment.target == *network);
+    let requested_in_spec = |network: &str| task.spec.networks.iter().any(|attachment| attachment.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !requested_in_spec(&network.network_id))
 }
 

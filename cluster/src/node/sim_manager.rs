@@ -50,8 +50,9 @@ pub(crate) fn bootstrap_managers(
     let pem_to_string = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
     let root = RootKey { cert_pem: pem_to_string(&root_ca.cert_pem), key_pem: pem_to_string(&root_ca.key_pem) };
     let caller_addr = |caller: &Caller| caller.addr.map(|addr| addr.to_string()).unwrap_or_default();
-    let known_managers =
-        managers.iter().map(|(_, manager)| KnownManager { node_id: manager.node_id.to_string(), addr: caller_addr(manager) });
+    let known_managers = managers
+        .iter()
+        .map(|(_, manager)| KnownManager { node_id: manager.node_id.to_string(), addr: caller_addr(manager) });
     let known_managers: Vec<KnownManager> = known_managers.collect();
     for (index, (dir, caller)) in managers.iter().enumerate() {
         let key = NodeKey::generate()?;

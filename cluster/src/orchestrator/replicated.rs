@@ -93,12 +93,8 @@ fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec
 /// Reorders the indices round-robin by group: the first index of each group, then the second of each, and so on.
 fn interleave_by_group<Group: Ord>(indices: &mut Vec<usize>, group_of: impl Fn(usize) -> Group) {
     let mut group_counts: BTreeMap<Group, usize> = BTreeMap::new();
-    let rank_within_group = |&index: &usize| {
-        (
-            *group_counts.entry(group_of(index)).and_modify(|count| *count += 1).or_default(),
-            index,
-        )
-    };
+    let rank_within_group =
+        |&index: &usize| (*group_counts.entry(group_of(index)).and_modify(|count| *count += 1).or_default(), index);
     let mut ranked_indices: Vec<(usize, usize)> = indices.iter().map(rank_within_group).collect();
     ranked_indices.sort_by_key(|(rank, _)| *rank);
     *indices = ranked_indices.into_iter().map(|(_, index)| index).collect();

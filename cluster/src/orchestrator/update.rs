@@ -370,7 +370,9 @@ fn roll_back_routes(view: &View, service: &mut Service) -> String {
         })
         .collect();
     service.spec.routes.retain(|route| {
-        let Some((route, owner)) = parse_route_name(route).and_then(|name| route_owners.get_key_value(&name)) else { return true };
+        let Some((route, owner)) = parse_route_name(route).and_then(|name| route_owners.get_key_value(&name)) else {
+            return true;
+        };
         message += &format!("; service {owner} has its route {route} now");
         false
     });
@@ -387,8 +389,8 @@ fn describe_address_owner(view: &View, service_id: &str, network: &NetworkId, ad
         network_id == network && other_address.split('/').next() == address.split('/').next()
     };
     let mut other_services = view.services().values().filter(|service| service.id.as_str() != service_id);
-    if let Some(owner) =
-        other_services.find(|service| service.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
+    if let Some(owner) = other_services
+        .find(|service| service.virtual_ips().iter().any(|vip| is_same_address(&vip.network_id, &vip.address)))
     {
         return Some(format!("service {}", owner.name()));
     }

@@ -211,8 +211,7 @@ fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
     let clock_offsets = context.reporting_nodes().map(|(node, _)| clock_offset(node)).sorted().collect_vec();
     let middle_offsets = [clock_offsets.len().saturating_sub(1) / 2, clock_offsets.len() / 2]
         .map(|middle_index| clock_offsets.get(middle_index));
-    let Some(&median_offset) =
-        middle_offsets.into_iter().flatten().min_by_key(|offset_ns| offset_ns.unsigned_abs())
+    let Some(&median_offset) = middle_offsets.into_iter().flatten().min_by_key(|offset_ns| offset_ns.unsigned_abs())
     else {
         return;
     };

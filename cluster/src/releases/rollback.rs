@@ -264,12 +264,15 @@ impl Pass<'_> {
     /// Removes the services that the release added. Running services are removed last, because the tasks that are being replaced may use
     /// them.
     fn remove_added_services(&mut self, added_services: &[usize]) {
-        let are_others_restored =
-            self.in_stage(ReleaseStage::Reverting).iter().all(|service_index| added_services.binary_search(service_index).is_ok());
+        let are_others_restored = self
+            .in_stage(ReleaseStage::Reverting)
+            .iter()
+            .all(|service_index| added_services.binary_search(service_index).is_ok());
         for &index in added_services {
             let caused_failure =
                 self.release.failure.as_ref().is_some_and(|failure| failure.service_id == self.entry(index).service_id);
-            let may_serve = self.is_admitted(index) && self.service(index).is_some_and(|service| !service.spec.mode.is_job());
+            let may_serve =
+                self.is_admitted(index) && self.service(index).is_some_and(|service| !service.spec.mode.is_job());
             let can_remove =
                 are_others_restored || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
             if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {

@@ -249,10 +249,7 @@ fn store_with_document(draft_transaction: &mut Draft, mut release: Release, docu
 /// are not deleted. The list is needed because `plan` and `baseline` are stored compressed.
 fn record_needs(release: &mut Release, plan: &ReleasePlan, baseline: &ReleaseBaseline) {
     let baseline_specs = || {
-        baseline
-            .services
-            .iter()
-            .filter_map(|baseline_entry| Some(baseline::saved_service(baseline_entry, None)?.spec))
+        baseline.services.iter().filter_map(|baseline_entry| Some(baseline::saved_service(baseline_entry, None)?.spec))
     };
     let pending_specs = plan.steps.iter().filter_map(|step| step.spec.clone()).map(ServiceSpec::from);
     let needed_versions =

@@ -65,15 +65,18 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
 /// Finds a task that is shutting down but may still write to the volumes of `task`. It belongs either to a removed service, or to the same
 /// replica slot on a node that was down.
 fn earlier_writer<'a>(view: &'a View, task: &Task, node: &Node) -> Option<&'a Task> {
-    let is_predecessor_task =
-        |other_task: &Task| match view.services().get(&other_task.service_id).filter(|other_service| !other_service.pending_delete) {
-            None => true,
-            // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
-            Some(service) => {
-                (&service.id, other_task.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
-                    && !other_task.is_desired_to_run()
-            }
-        };
+    let is_predecessor_task = |other_task: &Task| match view
+        .services()
+        .get(&other_task.service_id)
+        .filter(|other_service| !other_service.pending_delete)
+    {
+        None => true,
+        // Check only a task whose desired state is Running, because the orchestrator already holds back one whose desired state is Ready.
+        Some(service) => {
+            (&service.id, other_task.slot, task.desired_state) == (&task.service_id, task.slot, TaskState::Running)
+                && !other_task.is_desired_to_run()
+        }
+    };
     let mut node_tasks = view
         .tasks_of_node(&node.id)
         .map(AsRef::as_ref)

@@ -575,7 +575,8 @@ impl View {
     /// Updates the indexes for a task that changed from `old_task` to `new_task`.
     fn reindex_task(&mut self, old_task: Option<&Arc<Task>>, new_task: Option<&Arc<Task>>) {
         let service_ids_of = |task: &Arc<Task>| vec![task.service_id.clone()];
-        let node_of_task = |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
+        let node_of_task =
+            |task: &Arc<Task>| Some(task.node_id.clone()).filter(|node| !node.is_empty()).into_iter().collect();
         let network_ids_of =
             |task: &Arc<Task>| task.networks.iter().map(|network| network.network_id.clone()).collect();
         update_index(&mut self.tasks_by_service, old_task, new_task, |task| &task.id, service_ids_of);

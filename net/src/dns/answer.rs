@@ -152,7 +152,8 @@ fn local_records(query: &Query, zones: &Zones, rotation_offset: usize) -> Option
     {
         let name_for_address = |address: &IpAddr| zones.reverse_lookup(*address).unwrap_or_else(|| host.to_owned());
         let matches_type = matches!(query.query_type(), RecordType::SRV | RecordType::ANY);
-        let mut target_names: Vec<String> = answer.addresses.iter().filter(|_| matches_type).map(name_for_address).collect();
+        let mut target_names: Vec<String> =
+            answer.addresses.iter().filter(|_| matches_type).map(name_for_address).collect();
         // List a dual-stack host only once.
         target_names.sort();
         target_names.dedup();

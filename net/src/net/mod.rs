@@ -616,7 +616,8 @@ impl Net {
         }
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         plan::add_sandbox_to_scope(state, record, &mut scope);
-        let mut observed_state = self.observe_with_shared_rules(state, shared_rules, &mut desired_plan, scope, linux)?;
+        let mut observed_state =
+            self.observe_with_shared_rules(state, shared_rules, &mut desired_plan, scope, linux)?;
         desired_plan.namespaces.retain(|netns_id, _| observed_state.namespaces.contains_key(netns_id));
         let sandbox_netns = NetnsId::Named(names::sandbox_netns_name(&record.intent.id));
         let mut ops = Vec::new();

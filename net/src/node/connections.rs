@@ -77,8 +77,10 @@ impl StaleConnections {
     /// can run in the background, because stopping a task does not depend on it.
     fn take_background_work(&mut self) -> Option<Self> {
         let intent = &self.state.node.as_ref()?.intent;
-        let removed_backends =
-            self.lost.as_mut().map(|endpoints| endpoints.extract_if(.., |endpoint| !is_endpoint_reachable(intent, endpoint)).collect());
+        let removed_backends = self
+            .lost
+            .as_mut()
+            .map(|endpoints| endpoints.extract_if(.., |endpoint| !is_endpoint_reachable(intent, endpoint)).collect());
         let (removed_backends, misrouted_namespaces): (Vec<_>, _) =
             (removed_backends.unwrap_or_default(), std::mem::take(&mut self.misleading));
         let changed_namespaces = self.changed.iter().filter(|netns| **netns != NetnsId::Host).cloned().collect();
@@ -284,7 +286,8 @@ fn flush_lost_backend_connections(
     };
     for network in node.intent.networks.iter().filter(has_changed_balancer) {
         let addresses_on_network = |endpoints: &[OverlayEndpoint]| -> BTreeSet<Ipv4Addr> {
-            endpoints.iter()
+            endpoints
+                .iter()
                 .filter(|endpoint| may_have_stale_connections(&node.intent, network, endpoint))
                 .map(|endpoint| endpoint.address)
                 .collect()

@@ -429,8 +429,10 @@ impl Net {
             .intent
             .endpoints_that_stop_serving(&record.intent)
             .filter(|endpoint| endpoint.service.is_some());
-        let balancers_losing_backends: BTreeSet<NetnsId> =
-            lost_backends.filter_map(|endpoint| record.overlay_network(&endpoint.network)).map(plan::balancer_namespace).collect();
+        let balancers_losing_backends: BTreeSet<NetnsId> = lost_backends
+            .filter_map(|endpoint| record.overlay_network(&endpoint.network))
+            .map(plan::balancer_namespace)
+            .collect();
         let has_failed = |(netns, _): &(NetnsId, NetnsState)| previously_failed.contains(netns);
         let (retry_namespaces, cached_namespaces): (BTreeMap<_, _>, BTreeMap<_, _>) =
             plan.namespaces.into_iter().partition(has_failed);

@@ -242,8 +242,10 @@ fn dnat_chains(
     let mut entry_rules =
         Vec::from_iter(ipvs_match.map(|ipvs_match| concat_rule([ipvs_match(), ruleset::accept_packet()])));
     entry_rules.push(vec![E::Verdict(Verdict::Jump(CHOOSE_BACKEND_CHAIN.to_owned()))]);
-    entry_rules
-        .extend([concat_rule([load_slot(), dnat_to_backend()]), concat_rule([load_slot(), first_slot_mask, dnat_to_backend()])]);
+    entry_rules.extend([
+        concat_rule([load_slot(), dnat_to_backend()]),
+        concat_rule([load_slot(), first_slot_mask, dnat_to_backend()]),
+    ]);
     chains.push(Chain::base_chain("enter", "nat", Hook::Prerouting, -100, entry_rules));
     chains
 }

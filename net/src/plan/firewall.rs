@@ -300,7 +300,11 @@ fn direct_access_ports(state: &State, networks: &[&NetworkDefinition], family: F
     };
     let set_elements = state.sandbox_records().filter(|record| !record.closed).flat_map(sandbox_elements);
     (!direct_networks.is_empty()).then(|| {
-        antispoof::build_deduplicated_set(DIRECT_ACCESS_PORTS_SET, &[address_key, Key::Protocol, Key::Port], set_elements)
+        antispoof::build_deduplicated_set(
+            DIRECT_ACCESS_PORTS_SET,
+            &[address_key, Key::Protocol, Key::Port],
+            set_elements,
+        )
     })
 }
 

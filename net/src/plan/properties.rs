@@ -286,9 +286,8 @@ fn neighbouring(seed_bytes: &[u8], other: &[u8], retention_choices: &[u8]) -> (S
     let mut states = (full_state.clone(), State { node, ..full_state });
     // Keep the containers of network `one` in both states. Adding or removing a network's only container adds or removes the whole network,
     // and this test covers only changes to service backends.
-    let must_keep = |record: &SandboxRecord| {
-        record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"))
-    };
+    let must_keep =
+        |record: &SandboxRecord| record.sandbox.endpoints.iter().any(|endpoint| endpoint.network == network_id("one"));
     for generated_state in [&mut states.0, &mut states.1] {
         generated_state.sandboxes.retain(|_, record| must_keep(record) || retention_choices.mostly(4));
     }

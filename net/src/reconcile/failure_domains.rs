@@ -140,10 +140,14 @@ pub(crate) fn remove_invalid_members(
         service.ports.iter().map(PublishedPort::protocol_and_port).collect()
     };
     let mut port_owners = BTreeMap::new();
-    for (desired_service, previous_service) in desired_services.iter().filter_map(|service| Some((service, find_previous_version(service)?)))
+    for (desired_service, previous_service) in
+        desired_services.iter().filter_map(|service| Some((service, find_previous_version(service)?)))
     {
-        port_owners
-            .extend(port_keys(desired_service).intersection(&port_keys(previous_service)).map(|number| (*number, desired_service.key())));
+        port_owners.extend(
+            port_keys(desired_service)
+                .intersection(&port_keys(previous_service))
+                .map(|number| (*number, desired_service.key())),
+        );
     }
     let mut validate_service = |service: &ServiceIntent| {
         let mut claimed_ports = BTreeSet::new();

@@ -190,8 +190,7 @@ pub(crate) fn assign_service_marks(previous_record: Option<&NodeRecord>, service
                 *is_free = false;
             }
         }
-        let free_marks =
-            (FIRST_MARK..).zip(is_mark_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
+        let free_marks = (FIRST_MARK..).zip(is_mark_free).filter_map(|(mark, is_free)| is_free.then_some(mark));
         firewall_marks.extend(new_keys.into_iter().zip(free_marks));
     }
     firewall_marks

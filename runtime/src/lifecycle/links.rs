@@ -226,7 +226,8 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, link_target: 
         .filter_map(|(port, protocol)| Some((port.parse().ok()?, protocol)))
         .collect();
     ports.sort_by_key(|(port, protocol)| (*port, *protocol != "tcp"));
-    let port_variable_name = |(port, protocol): &(u16, &str)| format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
+    let port_variable_name =
+        |(port, protocol): &(u16, &str)| format!("{prefix}_PORT_{port}_{}", protocol.to_uppercase());
     let port_url = |(port, protocol): &(u16, &str)| format!("{protocol}://{address}:{port}");
     let mut variables: Vec<String> =
         ports.first().map(|first_port| format!("{prefix}_PORT={}", port_url(first_port))).into_iter().collect();
@@ -234,8 +235,10 @@ fn link_env_vars(alias: &str, linking_name: &str, address: IpAddr, link_target: 
     while let Some(first_port) = remaining_ports.first() {
         let length = consecutive_port_count(remaining_ports);
         if let (3.., Some(last_port)) = (length, remaining_ports.get(length - 1)) {
-            let (variable_name, end_variable) =
-                (port_variable_name(first_port), format!("{prefix}_PORT_{}_{}", first_port.0, last_port.1.to_uppercase()));
+            let (variable_name, end_variable) = (
+                port_variable_name(first_port),
+                format!("{prefix}_PORT_{}_{}", first_port.0, last_port.1.to_uppercase()),
+            );
             variables.extend([
                 format!("{variable_name}_START={}", port_url(first_port)),
                 format!("{variable_name}_PORT_START={}", first_port.0),

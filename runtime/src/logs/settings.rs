@@ -189,7 +189,8 @@ fn parse_rotation_options(options: &mut Options<'_>, prefix: &str, compress_by_d
     let is_unlimited = !compress_by_default && options.take_if_equal(&prefixed_name("max-size"), "-1");
     let size = if is_unlimited { None } else { options.take_byte_size(&prefixed_name("max-size"))? };
     let has_max_size = is_unlimited || size.is_some();
-    let count = options.take_parsed(&prefixed_name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
+    let count =
+        options.take_parsed(&prefixed_name("max-file"), |value| value.parse().ok().filter(|count| *count > 0))?;
     // As in Docker, `json-file` with only `max-size` keeps a single file.
     let max_files = count.unwrap_or(if has_max_size && !compress_by_default { 1 } else { DEFAULT_MAX_FILES });
     let compress = options.take_bool(&prefixed_name("compress"))?;

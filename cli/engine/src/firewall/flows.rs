@@ -122,7 +122,8 @@ impl Member {
         flows.extend(ports.iter().filter_map(subnet_flow));
         for peer in peers {
             let on_link_port = ports.iter().find(|(_, local)| local.address.contains(&peer));
-            let Some(interface) = on_link_port.map(|(_, local)| local.interface.clone()).or_else(|| route_interface(peer))
+            let Some(interface) =
+                on_link_port.map(|(_, local)| local.interface.clone()).or_else(|| route_interface(peer))
             else {
                 continue;
             };

@@ -197,7 +197,8 @@ impl Swarm {
 /// otherwise run its code on all nodes. An image named by digest is the same on any node.
 fn choose_peer_image(reference: &Reference, candidates: Vec<ImagePlaces>) -> (Option<PeerImage>, String) {
     let name = reference.familiar_reference();
-    let pin_reference = |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
+    let pin_reference =
+        |locations: ImagePlaces| Some((reference.with_digest(locations.digest.parse().ok()?), locations));
     let mut candidates: Vec<(Reference, ImagePlaces)> = candidates.into_iter().filter_map(pin_reference).collect();
     candidates.sort_by_key(|(_, locations)| Reverse((locations.managers.len(), locations.here.len())));
     let is_trusted = |locations: &ImagePlaces| reference.digest().is_some() || !locations.managers.is_empty();

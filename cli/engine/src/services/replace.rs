@@ -212,15 +212,19 @@ fn keep_secret_and_config_versions(
 ) {
     for file in requested_files.iter_mut().flatten() {
         let is_same_reference = |current_file: &&docker::FileReference| {
-            (&current_file.secret_id, &current_file.config_id, &current_file.file) == (&file.secret_id, &file.config_id, &file.file)
+            (&current_file.secret_id, &current_file.config_id, &current_file.file)
+                == (&file.secret_id, &file.config_id, &file.file)
         };
         if let Some(current_file) = current_files.iter().flatten().find(is_same_reference) {
             keep!(file, current_file, content_version on_change);
         }
         // A secret that is exposed as an environment variable stays one when a secret of another name replaces it.
-        let target_name = |reference: &docker::FileReference| reference.file.as_ref().and_then(|target| target.name.clone());
-        if let Some(current_file) =
-            current_files.iter().flatten().find(|current_file| current_file.kind.is_some() && target_name(current_file) == target_name(file))
+        let target_name =
+            |reference: &docker::FileReference| reference.file.as_ref().and_then(|target| target.name.clone());
+        if let Some(current_file) = current_files
+            .iter()
+            .flatten()
+            .find(|current_file| current_file.kind.is_some() && target_name(current_file) == target_name(file))
         {
             keep!(file, current_file, kind);
         }

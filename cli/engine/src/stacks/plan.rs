@@ -206,7 +206,11 @@ impl Plan {
         let changed_objects =
             self.steps.iter().filter(|step| step.changes.iter().any(|change| change.field == DATA_FIELD));
         let existing_object_id = |step: &Step| {
-            if let StepRequest::Blob(_, _, Some(existing_object)) = &step.request { Some(existing_object.id.clone()) } else { None }
+            if let StepRequest::Blob(_, _, Some(existing_object)) = &step.request {
+                Some(existing_object.id.clone())
+            } else {
+                None
+            }
         };
         let changed_objects: BTreeSet<String> = changed_objects.filter_map(existing_object_id).collect();
         let uses_changed_content = |service: &&Service| {
@@ -214,11 +218,7 @@ impl Plan {
             let mut files = containers.flat_map(|it| it.secrets.iter().chain(&it.configs)).flatten();
             files.any(|file| {
                 file.content_version.is_some()
-                    && file
-                        .secret_id
-                        .iter()
-                        .chain(&file.config_id)
-                        .any(|object_id| changed_objects.contains(object_id))
+                    && file.secret_id.iter().chain(&file.config_id).any(|object_id| changed_objects.contains(object_id))
             })
         };
         let dormant_services = self.dormant.values().filter_map(|request| {

@@ -135,8 +135,11 @@ impl VolumeUsage {
     /// Returns `None` if no service prevents the removal.
     fn reason_to_keep(&self, volume: &StackVolume, stacks: &[String]) -> Option<String> {
         // The managers' volume records also cover volume names that were expanded from a template.
-        let matching_records =
-            self.records.volumes.iter().filter(|status| status.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
+        let matching_records = self
+            .records
+            .volumes
+            .iter()
+            .filter(|status| status.copy.as_ref().is_some_and(|copy| copy.name == volume.name));
         let using_services: Vec<&str> =
             matching_records.flat_map(|record| &record.users).map(|user| user.service.as_str()).collect();
         let is_in_removed_stack = |labels| stacks.iter().any(|stack| belongs_to_stack(labels, stack));
@@ -148,9 +151,9 @@ impl VolumeUsage {
             if !is_in_removed_stack(spec.labels.as_ref()) && (mount.is_some() || using_services.contains(&name)) {
                 return Some(format!("service {name} uses it"));
             }
-            match mount
-                .map(|mount| is_in_removed_stack(mount.volume_options.as_ref().and_then(|options| options.labels.as_ref())))
-            {
+            match mount.map(|mount| {
+                is_in_removed_stack(mount.volume_options.as_ref().and_then(|options| options.labels.as_ref()))
+            }) {
                 Some(true) => declared_by_stack = true,
                 Some(false) => external_user = Some(name),
                 None => {}

@@ -21,7 +21,8 @@ pub(crate) fn service_edit_from_flags(args: &Update) -> Result<Edit> {
     container.args.clone_from(&args.args);
     let networks =
         args.network_add.iter().map(|network| spec::to_network_attachment(network).map_err(|error| anyhow!(error)));
-    let format_addresses = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let format_addresses =
+        |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     let mut container_labels = build_key_value_change(&args.container_label_rm, &args.container_label_add);
     container_labels.added.extend(relabel::to_container_labels(&args.mount_add));
     Ok(Edit {

@@ -161,9 +161,9 @@ pub(super) fn reconcile_node_local_networks(
             tracing::debug!(network.id = %existing_network.id, %error, "cannot remove an unassigned swarm network yet");
         }
     }
-    let missing_networks = node_local
-        .into_iter()
-        .filter(|assigned_network| !local_networks.iter().any(|network| network.id.as_str() == assigned_network.id.as_str()));
+    let missing_networks = node_local.into_iter().filter(|assigned_network| {
+        !local_networks.iter().any(|network| network.id.as_str() == assigned_network.id.as_str())
+    });
     let create_local_network = |network: &AssignedNetwork| -> Result<(), String> {
         let driver = [NetworkDriver::Macvlan, NetworkDriver::Ipvlan, NetworkDriver::Bridge]
             .into_iter()

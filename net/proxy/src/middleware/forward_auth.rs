@@ -38,7 +38,8 @@ pub(crate) struct ForwardAuth {
 impl ForwardAuth {
     pub(super) fn new(auth: &skep_routes::ForwardAuth, upstreams: &mut Upstreams) -> Result<Self, CompileError> {
         let url: Uri = auth.url.parse()?;
-        let parse_header_names = |names: &[String]| names.iter().map(|name| name.parse()).collect::<Result<Vec<HeaderName>, _>>();
+        let parse_header_names =
+            |names: &[String]| names.iter().map(|name| name.parse()).collect::<Result<Vec<HeaderName>, _>>();
         Ok(Self {
             destination: match &auth.target {
                 Some(target) => upstreams.service(target)?,

@@ -67,7 +67,9 @@ impl Rule {
         let parse_alternative = |text: &String| {
             let matcher = match lowercase_name.as_str() {
                 "host" | "hostheader" => values::host(text).map(host_matcher),
-                "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => values::host(text).map(host_matcher),
+                "hostregexp" if syntax != Syntax::Regexes && is_plain_name(text) => {
+                    values::host(text).map(host_matcher)
+                }
                 "hostregexp" => host_regex(text, has_template(&lowercase_name, text)),
                 "path" if has_template(&lowercase_name, text) => path_template(text, "$"),
                 "path" => values::path(text).map(PathMatch::Exact).map(path_matcher),

@@ -120,8 +120,7 @@ impl FileLock {
     /// The process that holds the lock exclusively, or one of its shared holders, if visible to this process.
     pub fn holder(path: &Path) -> Option<u32> {
         let metadata = fs::metadata(path).ok()?;
-        let lock_file_id =
-            format!("{:02x}:{:02x}:{}", major(metadata.dev()), minor(metadata.dev()), metadata.ino());
+        let lock_file_id = format!("{:02x}:{:02x}:{}", major(metadata.dev()), minor(metadata.dev()), metadata.ino());
         (0..HOLDER_READ_ATTEMPTS)
             .find_map(|_| parse_lock_holder_pid(&lock_file_id, &fs::read_to_string("/proc/locks").ok()?))
     }

@@ -135,7 +135,9 @@ impl<'a> Removal<'a> {
     /// a retry.
     fn reopen_parent(&self, parent_level: &Level) -> io::Result<OwnedFd> {
         match open_unless_mounted(self.directory(), OsStr::new("..")) {
-            Ok(Some(parent)) if fstat(&parent).map(|stat| (stat.st_dev, stat.st_ino))? == parent_level.identity => Ok(parent),
+            Ok(Some(parent)) if fstat(&parent).map(|stat| (stat.st_dev, stat.st_ino))? == parent_level.identity => {
+                Ok(parent)
+            }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Err(Errno::ENOTEMPTY.into()),
         }

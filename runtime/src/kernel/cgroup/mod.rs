@@ -328,7 +328,8 @@ impl Paths {
 
     /// Like `open_join_handles`, for the named sub-cgroups of the container. If several apply to a hierarchy, the last one wins.
     pub(crate) fn open_sub_cgroup_join_handles(&self, sub: &[SubCgroup]) -> Result<Vec<OwnedFd>> {
-        let is_unknown = |sub: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| sub.applies_to_hierarchy(hierarchy));
+        let is_unknown =
+            |sub: &&SubCgroup| !self.hierarchies.iter().any(|hierarchy| sub.applies_to_hierarchy(hierarchy));
         if let Some(unknown) = sub.iter().find(is_unknown) {
             return Err(missing_controller_error(&unknown.controllers.join(","), "a cgroup below the container's"));
         }
