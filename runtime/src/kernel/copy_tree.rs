@@ -19,9 +19,8 @@ use std::path::PathBuf;
 use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
-use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags, fstat, fstatat, mkdirat, utimensat};
-use nix::sys::time::TimeSpec;
-use nix::unistd::{Gid, Uid, Whence, fchownat, linkat, lseek, symlinkat};
+use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
+use nix::unistd::{Whence, linkat, lseek, symlinkat};
 use skep_common::attributes::{Changes, Target};
 use skep_common::files::mount_id;
 use xattr::FileExt;
@@ -168,13 +167,12 @@ fn copy_symlink(source: BorrowedFd<'_>, target: BorrowedFd<'_>, name: &CStr, sta
     };
     // Chown through the descriptor, so that a file swapped in for the symlink is not affected.
     if file_type_of(&fstat(&symlink_fd)?) == SFlag::S_IFLNK {
-        let (owner, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
-        fchownat(&symlink_fd, c"", Some(owner), Some(group), AtFlags::AT_EMPTY_PATH)?;
+        let owner = Some((status.st_uid, status.st_gid));
+        Changes { owner, ..Changes::default() }.apply(Target::Handle(symlink_fd.as_fd()))?;
         // Set the times by name, the only way before Linux 5.8. At worst, another of the container's files gets them.
-        let [atime, mtime] = atime_and_mtime(status);
-        match utimensat(target, name, &atime, &mtime, UtimensatFlags::NoFollowSymlink) {
-            Ok(()) | Err(Errno::ENOENT) => {}
-            Err(error) => return Err(error.into()),
+        match timestamp_changes(status).apply(Target::Entry(target, name.to_bytes())) {
+            Err(error) if error.errno == rustix::io::Errno::NOENT => {}
+            result => result?,
         }
     }
     Ok(())
@@ -218,15 +216,18 @@ fn copy_attributes(source_file: &File, target_file: &File) -> io::Result<()> {
         xattrs: xattrs.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_slice()))).collect(),
         ignored_xattr_errors: &[rustix::io::Errno::OPNOTSUPP],
         mode: Some(status.st_mode),
-        atime: Some((status.st_atime, status.st_atime_nsec as u32)),
-        mtime: Some((status.st_mtime, status.st_mtime_nsec as u32)),
+        ..timestamp_changes(&status)
     };
     Ok(attribute_changes.apply(Target::Open(target_file.as_fd()))?)
 }
 
-/// When a file was last read, and last written.
-fn atime_and_mtime(status: &FileStat) -> [TimeSpec; 2] {
-    [TimeSpec::new(status.st_atime, status.st_atime_nsec), TimeSpec::new(status.st_mtime, status.st_mtime_nsec)]
+/// The changes that give a file the access and modification times of `status`.
+fn timestamp_changes(status: &FileStat) -> Changes<'static> {
+    Changes {
+        atime: Some((status.st_atime, status.st_atime_nsec as u32)),
+        mtime: Some((status.st_mtime, status.st_mtime_nsec as u32)),
+        ..Changes::default()
+    }
 }
 
 /// Reads the xattrs that keep their meaning in the volume, which excludes those of overlayfs and LSM labels.
