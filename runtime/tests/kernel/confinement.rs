@@ -10,18 +10,42 @@ use crate::lab::{Lab, process};
 use crate::{Case, lab::Running};
 
 pub(crate) const CASES: &[Case] = &[
-    ("confinement::status_is_dockers_for_start_and_exec", status_is_dockers_for_start_and_exec),
-    ("confinement::no_new_privileges_holds_for_start_and_exec", no_new_privileges_holds_for_start_and_exec),
-    ("confinement::kernel_paths_are_masked_and_read_only", kernel_paths_are_masked_and_read_only),
-    ("confinement::nothing_of_the_caller_leaks_in", nothing_of_the_caller_leaks_in),
-    ("confinement::own_program_cannot_be_overwritten", own_program_cannot_be_overwritten),
-    ("confinement::filter_refuses_what_it_should", filter_refuses_what_it_should),
-    ("confinement::own_profile_is_used", own_profile_is_used),
-    ("confinement::namespaces_are_its_own_or_the_hosts", namespaces_are_its_own_or_the_hosts),
-    ("confinement::privileged_gets_what_the_host_has", privileged_gets_what_the_host_has),
-    ("confinement::devices_are_only_the_default_ones", devices_are_only_the_default_ones),
-    ("confinement::working_directory_outside_is_refused", working_directory_outside_is_refused),
-    ("confinement::no_program_is_found_by_way_of_a_descriptor", no_program_is_found_by_way_of_a_descriptor),
+    (
+        "confinement::capabilities_groups_and_seccomp_match_docker_for_start_and_exec",
+        capabilities_groups_and_seccomp_match_docker_for_start_and_exec,
+    ),
+    ("confinement::no_new_privileges_applies_to_start_and_exec", no_new_privileges_applies_to_start_and_exec),
+    (
+        "confinement::sensitive_proc_and_sys_paths_are_masked_or_read_only",
+        sensitive_proc_and_sys_paths_are_masked_or_read_only,
+    ),
+    (
+        "confinement::container_inherits_no_fds_env_limits_or_keyring_from_caller",
+        container_inherits_no_fds_env_limits_or_keyring_from_caller,
+    ),
+    ("confinement::container_cannot_overwrite_runtime_binary", container_cannot_overwrite_runtime_binary),
+    (
+        "confinement::default_seccomp_profile_blocks_user_namespaces_unless_unconfined",
+        default_seccomp_profile_blocks_user_namespaces_unless_unconfined,
+    ),
+    (
+        "confinement::custom_seccomp_profile_is_applied_and_invalid_one_is_rejected",
+        custom_seccomp_profile_is_applied_and_invalid_one_is_rejected,
+    ),
+    (
+        "confinement::namespaces_can_be_private_joined_by_path_or_shared_with_host",
+        namespaces_can_be_private_joined_by_path_or_shared_with_host,
+    ),
+    (
+        "confinement::privileged_container_gets_host_capabilities_and_devices",
+        privileged_container_gets_host_capabilities_and_devices,
+    ),
+    (
+        "confinement::container_can_use_only_default_and_configured_devices",
+        container_can_use_only_default_and_configured_devices,
+    ),
+    ("confinement::working_directory_in_proc_self_fd_is_rejected", working_directory_in_proc_self_fd_is_rejected),
+    ("confinement::host_binary_cannot_be_executed_through_leaked_fd", host_binary_cannot_be_executed_through_leaked_fd),
 ];
 
 /// Runs without a shell, because a shell would ignore some signals itself.
@@ -47,7 +71,7 @@ fn sleeper(lab: &Lab) -> Running {
     lab.start(&lab.config(&["sleep", "600"])).up()
 }
 
-fn status_is_dockers_for_start_and_exec(lab: &Lab) {
+fn capabilities_groups_and_seccomp_match_docker_for_start_and_exec(lab: &Lab) {
     let running = sleeper(lab);
     for (user, expected) in [
         ("", status(FULL, 0, "0")),
@@ -65,7 +89,7 @@ fn status_is_dockers_for_start_and_exec(lab: &Lab) {
     running.stop();
 }
 
-fn no_new_privileges_holds_for_start_and_exec(lab: &Lab) {
+fn no_new_privileges_applies_to_start_and_exec(lab: &Lab) {
     let running = sleeper(lab);
     for (user, effective, groups) in [("0", FULL, "0"), ("1000:1000", NONE, "1000")] {
         let mut process = process(&STATUS);
@@ -79,7 +103,7 @@ fn no_new_privileges_holds_for_start_and_exec(lab: &Lab) {
     running.stop();
 }
 
-fn kernel_paths_are_masked_and_read_only(lab: &Lab) {
+fn sensitive_proc_and_sys_paths_are_masked_or_read_only(lab: &Lab) {
     let script = "
         for f in /proc/kcore /proc/keys /proc/interrupts /proc/timer_list; do
             test -e $f || continue
@@ -106,7 +130,7 @@ fn kernel_paths_are_masked_and_read_only(lab: &Lab) {
     assert_eq!(lab.run(&open).text(), "1");
 }
 
-fn nothing_of_the_caller_leaks_in(lab: &Lab) {
+fn container_inherits_no_fds_env_limits_or_keyring_from_caller(lab: &Lab) {
     let script = "ls /proc/$$/fd; env | sort; pwd; id -G; ulimit -Sn; cat /proc/self/oom_score_adj; \
                   cat /proc/self/timerslack_ns /proc/self/coredump_filter; \
                   cut -d ' ' -f 19 /proc/self/stat; ionice -p $$ | grep -c idle; grep Cpus_allowed_list /proc/self/status";
@@ -125,12 +149,12 @@ fn nothing_of_the_caller_leaks_in(lab: &Lab) {
     let keyring = ["/proc/self/exe", "__keyring"];
     let running = lab.start(&unconfined(&["sleep", "600"])).up();
     for outcome in [lab.run(&unconfined(&keyring)), running.exec(process(&keyring))] {
-        assert_ne!(outcome.text(), "odd", "the caller's keys are the container's");
+        assert_ne!(outcome.text(), "odd", "the container inherited the caller's session keyring");
     }
     running.stop();
 }
 
-fn own_program_cannot_be_overwritten(lab: &Lab) {
+fn container_cannot_overwrite_runtime_binary(lab: &Lab) {
     // Writing fails both while the binary runs (`ETXTBSY`) and afterwards (`EROFS`).
     let refused = format!("{} {}", libc::ETXTBSY, libc::EROFS);
     let running = sleeper(lab);
@@ -140,7 +164,7 @@ fn own_program_cannot_be_overwritten(lab: &Lab) {
     running.stop();
 }
 
-fn filter_refuses_what_it_should(lab: &Lab) {
+fn default_seccomp_profile_blocks_user_namespaces_unless_unconfined(lab: &Lab) {
     let script = "unshare -U true 2>/dev/null && echo user namespace; \
                   mount -t tmpfs x /tmp 2>/dev/null && echo mount; true";
     let running = sleeper(lab);
@@ -159,7 +183,7 @@ fn filter_refuses_what_it_should(lab: &Lab) {
     running.stop();
 }
 
-fn own_profile_is_used(lab: &Lab) {
+fn custom_seccomp_profile_is_applied_and_invalid_one_is_rejected(lab: &Lab) {
     let profile = |errno: u32| {
         serde_json::json!({
             "defaultAction": "SCMP_ACT_ALLOW",
@@ -177,7 +201,7 @@ fn own_profile_is_used(lab: &Lab) {
     assert!(outcome.failure().contains("SCMP_ACT_NOTHING"), "{outcome:?}");
 }
 
-fn namespaces_are_its_own_or_the_hosts(lab: &Lab) {
+fn namespaces_can_be_private_joined_by_path_or_shared_with_host(lab: &Lab) {
     let script = "hostname; ls /sys/class/net; echo $$; readlink /proc/self/ns/ipc";
     let host_ipc = fs::read_link("/proc/self/ns/ipc").unwrap().display().to_string();
     let running = sleeper(lab);
@@ -214,7 +238,7 @@ fn namespaces_are_its_own_or_the_hosts(lab: &Lab) {
     assert_eq!(*lines.last().unwrap(), host_ipc);
 }
 
-fn privileged_gets_what_the_host_has(lab: &Lab) {
+fn privileged_container_gets_host_capabilities_and_devices(lab: &Lab) {
     let script = "grep -E '^(CapEff|Seccomp):' /proc/self/status; mount -t tmpfs x /tmp && echo mounted; \
                   test -c /dev/kmsg && echo devices";
     let mut config = lab.config(&["sh", "-c", script]);
@@ -236,7 +260,7 @@ fn privileged_gets_what_the_host_has(lab: &Lab) {
     running.stop();
 }
 
-fn devices_are_only_the_default_ones(lab: &Lab) {
+fn container_can_use_only_default_and_configured_devices(lab: &Lab) {
     let script = "echo $(ls /dev | grep -v core); mknod /tmp/mem c 1 1 && cat /tmp/mem 2>&1 | head -1; \
                   head -c 4 /dev/zero | wc -c; echo x > /dev/null && echo null; echo x > /dev/full";
     let outcome = lab.script(script);
@@ -263,7 +287,7 @@ fn devices_are_only_the_default_ones(lab: &Lab) {
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
 }
 
-fn working_directory_outside_is_refused(lab: &Lab) {
+fn working_directory_in_proc_self_fd_is_rejected(lab: &Lab) {
     let running = sleeper(lab);
     for number in 3..16 {
         let directory = format!("/proc/self/fd/{number}");
@@ -286,7 +310,7 @@ fn leak(directory: &Path) -> i32 {
     fcntl(&directory, FcntlArg::F_DUPFD(100)).unwrap()
 }
 
-fn no_program_is_found_by_way_of_a_descriptor(lab: &Lab) {
+fn host_binary_cannot_be_executed_through_leaked_fd(lab: &Lab) {
     let outside = lab.path("leaked");
     fs::create_dir(&outside).unwrap();
     fs::copy("/bin/busybox", outside.join("echo")).unwrap();

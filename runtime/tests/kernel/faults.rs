@@ -9,17 +9,20 @@ use crate::lab::{Lab, process, wait_for};
 use crate::roles::Started;
 
 pub(crate) const CASES: &[Case] = &[
-    ("faults::failed_starts_leave_nothing", failed_starts_leave_nothing),
-    ("faults::killed_shim_is_cleaned_up_from_outside", killed_shim_is_cleaned_up_from_outside),
-    ("faults::killed_shim_is_cleaned_up_by_the_next_start", killed_shim_is_cleaned_up_by_the_next_start),
-    ("faults::deleting_is_idempotent", deleting_is_idempotent),
-    ("faults::executing_in_what_is_gone_is_refused", executing_in_what_is_gone_is_refused),
-    ("faults::whole_container_is_killed_without_its_own_pids", whole_container_is_killed_without_its_own_pids),
-    ("faults::caller_has_to_be_prepared", caller_has_to_be_prepared),
-    ("faults::damaged_filter_cache_is_replaced", damaged_filter_cache_is_replaced),
+    ("faults::failed_start_leaks_no_mounts_cgroups_or_processes", failed_start_leaks_no_mounts_cgroups_or_processes),
+    ("faults::delete_cleans_up_container_of_killed_shim", delete_cleans_up_container_of_killed_shim),
+    ("faults::next_start_cleans_up_container_of_killed_shim", next_start_cleans_up_container_of_killed_shim),
+    ("faults::container_delete_is_idempotent", container_delete_is_idempotent),
+    ("faults::exec_is_rejected_after_container_exit_or_pid_reuse", exec_is_rejected_after_container_exit_or_pid_reuse),
+    (
+        "faults::all_container_processes_are_killed_in_host_pid_namespace",
+        all_container_processes_are_killed_in_host_pid_namespace,
+    ),
+    ("faults::create_fails_if_caller_is_in_host_mount_namespace", create_fails_if_caller_is_in_host_mount_namespace),
+    ("faults::corrupt_seccomp_filter_cache_is_rebuilt", corrupt_seccomp_filter_cache_is_rebuilt),
 ];
 
-fn failed_starts_leave_nothing(lab: &Lab) {
+fn failed_start_leaks_no_mounts_cgroups_or_processes(lab: &Lab) {
     let before = lab.leaks();
     for program in ["nosuch", "/etc"] {
         lab.run(&lab.config(&[program])).failure();
@@ -37,19 +40,19 @@ fn alive(pid: i32) -> bool {
     kernel::start_time(pid).is_some()
 }
 
-fn killed_shim_is_cleaned_up_from_outside(lab: &Lab) {
+fn delete_cleans_up_container_of_killed_shim(lab: &Lab) {
     let before = lab.leaks();
     let mut running = lab.start(&lab.config(&["sh", "-c", "sleep 600 & sleep 600"])).up();
     let pid = running.started().pid;
     running.kill_shim();
-    assert!(alive(pid), "the container outlives its shim");
+    assert!(alive(pid), "the container must outlive its shim");
     assert_ne!(lab.leaks(), before);
     kernel::delete(&running.config).unwrap();
     assert!(!alive(pid));
     assert_eq!(lab.leaks(), before);
 }
 
-fn killed_shim_is_cleaned_up_by_the_next_start(lab: &Lab) {
+fn next_start_cleans_up_container_of_killed_shim(lab: &Lab) {
     let before = lab.leaks();
     let mut config = lab.config(&["sleep", "600"]);
     let mut running = lab.start(&config).up();
@@ -57,11 +60,11 @@ fn killed_shim_is_cleaned_up_by_the_next_start(lab: &Lab) {
     running.kill_shim();
     config.process = process(&["echo", "second"]);
     assert_eq!(lab.run(&config).text(), "second");
-    assert!(!alive(pid), "the first one is still there");
+    assert!(!alive(pid), "the process of the first start is still running");
     assert_eq!(lab.leaks(), before);
 }
 
-fn deleting_is_idempotent(lab: &Lab) {
+fn container_delete_is_idempotent(lab: &Lab) {
     let config = lab.config(&["true"]);
     kernel::delete(&config).unwrap();
     assert_eq!(lab.run(&config).code, Some(0));
@@ -69,7 +72,7 @@ fn deleting_is_idempotent(lab: &Lab) {
     kernel::delete(&config).unwrap();
 }
 
-fn executing_in_what_is_gone_is_refused(lab: &Lab) {
+fn exec_is_rejected_after_container_exit_or_pid_reuse(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     let started = running.started();
     let request = |started: Started| crate::roles::ExecRequest {
@@ -84,17 +87,17 @@ fn executing_in_what_is_gone_is_refused(lab: &Lab) {
     let recycled = Started { start_time: started.start_time + 1, ..started };
     assert_eq!(running.exec_request(&request(recycled)).failure(), message);
     kernel::kill_all(&running.config, 9).unwrap();
-    wait_for("its end", || (!alive(started.pid)).then_some(()));
+    wait_for("the container to exit", || (!alive(started.pid)).then_some(()));
     assert_eq!(running.exec_request(&request(started)).failure(), message);
     running.finish();
 }
 
-fn whole_container_is_killed_without_its_own_pids(lab: &Lab) {
+fn all_container_processes_are_killed_in_host_pid_namespace(lab: &Lab) {
     let mut config = lab.config(&["sh", "-c", "setsid sleep 600 & setsid sleep 600 & sleep 600"]);
     config.namespaces.pid = kernel::Namespace::Host;
     let running = lab.start(&config).up();
     let paths = kernel::cgroup::Paths::find(&config.cgroup).unwrap();
-    wait_for("its processes", || (paths.processes().unwrap().len() >= 3).then_some(()));
+    wait_for("the container's three processes", || (paths.processes().unwrap().len() >= 3).then_some(()));
     let pids = paths.processes().unwrap();
     assert_eq!(running.stop().code, Some(137));
     for pid in pids {
@@ -104,7 +107,7 @@ fn whole_container_is_killed_without_its_own_pids(lab: &Lab) {
     assert!(kernel::kill_all(&config, 4000).is_err());
 }
 
-fn caller_has_to_be_prepared(lab: &Lab) {
+fn create_fails_if_caller_is_in_host_mount_namespace(lab: &Lab) {
     // The test process is in the host's mount namespace and has threads.
     let config = lab.config(&["true"]);
     let stdio = kernel::Stdio::Terminal;
@@ -112,7 +115,7 @@ fn caller_has_to_be_prepared(lab: &Lab) {
     assert!(error.to_string().contains("mount namespace"), "{error}");
 }
 
-fn damaged_filter_cache_is_replaced(lab: &Lab) {
+fn corrupt_seccomp_filter_cache_is_rebuilt(lab: &Lab) {
     assert_eq!(lab.script("true").code, Some(0));
     let files: Vec<_> = fs::read_dir(lab.path("run/filters")).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert!(!files.is_empty());

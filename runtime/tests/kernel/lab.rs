@@ -246,7 +246,7 @@ impl Running {
         wait_for("the start", || {
             let ended = kernel::start_time(self.shim_pid()).is_none();
             if ended && !self.out.join("started.json").exists() {
-                panic!("did not start: {:?}", read_outcome(&self.out));
+                panic!("the container did not start: {:?}", read_outcome(&self.out));
             }
             let text = fs::read(self.out.join("started.json")).ok()?;
             serde_json::from_slice(&text).ok()
@@ -313,7 +313,7 @@ impl Drop for Running {
 }
 
 fn read_outcome(out: &Path) -> Outcome {
-    let text = fs::read(out.join("outcome.json")).expect("the helper ended without a word");
+    let text = fs::read(out.join("outcome.json")).expect("the helper exited without writing outcome.json");
     serde_json::from_slice(&text).unwrap()
 }
 

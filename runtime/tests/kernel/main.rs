@@ -55,8 +55,8 @@ fn main() {
     let leaks = lab.leaks();
     drop(lab);
     if !leaks.is_empty() {
-        println!("left behind: {leaks:#?}");
-        failed.push("nothing is left behind");
+        println!("leaked resources: {leaks:#?}");
+        failed.push("check for leaked resources");
     }
     println!(
         "\ntest result: {}. {} passed; {} failed; 0 ignored; 0 measured; {} filtered out; finished in {:.2}s\n",

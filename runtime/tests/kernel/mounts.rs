@@ -10,21 +10,45 @@ use crate::Case;
 use crate::lab::Lab;
 
 pub(crate) const CASES: &[Case] = &[
-    ("mounts::standard_tree_is_complete", standard_tree_is_complete),
-    ("mounts::binds_of_directories_and_files", binds_of_directories_and_files),
-    ("mounts::read_only_reaches_what_is_mounted_below", read_only_reaches_what_is_mounted_below),
-    ("mounts::later_mounts_travel_only_if_asked_for", later_mounts_travel_only_if_asked_for),
-    ("mounts::mounts_travel_to_a_host_that_shares", mounts_travel_to_a_host_that_shares),
-    ("mounts::tmpfs_and_shm", tmpfs_and_shm),
-    ("mounts::below_sys_and_over_dev", below_sys_and_over_dev),
-    ("mounts::read_only_root", read_only_root),
-    ("mounts::second_start_keeps_files_and_nothing_else", second_start_keeps_files_and_nothing_else),
-    ("mounts::volatile_root_can_be_mounted_again", volatile_root_can_be_mounted_again),
-    ("mounts::many_layers", many_layers),
-    ("mounts::links_for_kernel_directories_are_refused", links_for_kernel_directories_are_refused),
-    ("mounts::links_out_of_the_container_stay_inside", links_out_of_the_container_stay_inside),
-    ("mounts::links_lead_no_mount_over_what_others_go_by", links_lead_no_mount_over_what_others_go_by),
-    ("mounts::bad_mounts_are_refused_with_a_reason", bad_mounts_are_refused_with_a_reason),
+    ("mounts::default_mounts_and_dev_symlinks_are_present", default_mounts_and_dev_symlinks_are_present),
+    ("mounts::host_directories_and_files_can_be_bind_mounted", host_directories_and_files_can_be_bind_mounted),
+    ("mounts::read_only_bind_mount_covers_submounts_by_default", read_only_bind_mount_covers_submounts_by_default),
+    (
+        "mounts::host_mounts_propagate_into_rslave_but_not_rprivate_bind",
+        host_mounts_propagate_into_rslave_but_not_rprivate_bind,
+    ),
+    (
+        "mounts::rshared_bind_propagates_to_host_and_requires_shared_source",
+        rshared_bind_propagates_to_host_and_requires_shared_source,
+    ),
+    ("mounts::tmpfs_options_and_dev_shm_settings_are_applied", tmpfs_options_and_dev_shm_settings_are_applied),
+    (
+        "mounts::user_mounts_can_replace_dev_mqueue_and_cgroup_mounts",
+        user_mounts_can_replace_dev_mqueue_and_cgroup_mounts,
+    ),
+    ("mounts::read_only_rootfs_rejects_writes_except_on_tmpfs", read_only_rootfs_rejects_writes_except_on_tmpfs),
+    (
+        "mounts::writable_layer_survives_restart_and_holds_no_runtime_files",
+        writable_layer_survives_restart_and_holds_no_runtime_files,
+    ),
+    (
+        "mounts::volatile_overlay_can_be_remounted_after_exit_or_shim_kill",
+        volatile_overlay_can_be_remounted_after_exit_or_shim_kill,
+    ),
+    (
+        "mounts::rootfs_mounts_120_layers_with_separators_in_their_names",
+        rootfs_mounts_120_layers_with_separators_in_their_names,
+    ),
+    ("mounts::image_with_symlink_at_proc_sys_or_dev_is_rejected", image_with_symlink_at_proc_sys_or_dev_is_rejected),
+    (
+        "mounts::image_symlinks_in_mount_targets_resolve_inside_rootfs",
+        image_symlinks_in_mount_targets_resolve_inside_rootfs,
+    ),
+    (
+        "mounts::mount_target_resolving_to_root_proc_or_dev_is_rejected",
+        mount_target_resolving_to_root_proc_or_dev_is_rejected,
+    ),
+    ("mounts::invalid_mounts_are_rejected_with_specific_errors", invalid_mounts_are_rejected_with_specific_errors),
 ];
 
 fn bind(source: impl Into<PathBuf>, target: &str, read_only: bool) -> Mount {
@@ -49,7 +73,7 @@ fn tmpfs(target: &str, options: &str) -> Mount {
     Mount { target: target.to_owned(), read_only: false, kind: MountKind::Tmpfs { options: options.to_owned() } }
 }
 
-fn standard_tree_is_complete(lab: &Lab) {
+fn default_mounts_and_dev_symlinks_are_present(lab: &Lab) {
     let outcome = lab.script("cut -d' ' -f1-4 /proc/mounts");
     let mounts: Vec<&str> = outcome.text().lines().collect();
     let assert_mount = |start: &str, flags: &[&str]| {
@@ -57,7 +81,7 @@ fn standard_tree_is_complete(lab: &Lab) {
         let line = line.unwrap_or_else(|| panic!("no {start} in {mounts:#?}"));
         let options: Vec<&str> = line.rsplit(' ').next().unwrap().split(',').collect();
         for flag in flags {
-            assert!(options.contains(flag), "{flag} of {line}");
+            assert!(options.contains(flag), "option {flag} is missing from {line}");
         }
     };
     let restricted_flags = ["rw", "nosuid", "nodev", "noexec"];
@@ -80,7 +104,7 @@ fn standard_tree_is_complete(lab: &Lab) {
     assert_eq!(lab.script(links).text(), "/proc/self/fd\n/proc/self/fd/0\n/proc/self/fd/1\n/proc/self/fd/2\npts/ptmx");
 }
 
-fn binds_of_directories_and_files(lab: &Lab) {
+fn host_directories_and_files_can_be_bind_mounted(lab: &Lab) {
     let host = lab.path("host");
     fs::create_dir_all(host.join("sub")).unwrap();
     fs::write(host.join("file"), "from the host").unwrap();
@@ -147,7 +171,7 @@ impl Drop for Below {
     }
 }
 
-fn read_only_reaches_what_is_mounted_below(lab: &Lab) {
+fn read_only_bind_mount_covers_submounts_by_default(lab: &Lab) {
     let (parent, _below) = Below::new(lab, "recursive");
     let mut config =
         lab.config(&["sh", "-c", "ls /m/below; touch /m/below/x || echo refused; touch /m/y || echo refused"]);
@@ -169,7 +193,7 @@ fn read_only_reaches_what_is_mounted_below(lab: &Lab) {
     assert_eq!(lab.run(&config).text(), "seen\nx\nrefused");
 }
 
-fn later_mounts_travel_only_if_asked_for(lab: &Lab) {
+fn host_mounts_propagate_into_rslave_but_not_rprivate_bind(lab: &Lab) {
     let (parent, submount) = Below::new(lab, "travel");
     submount.unmount();
     // Mounts only propagate from a shared host mount, so make this directory shared.
@@ -202,7 +226,7 @@ fn make_mount(directory: &Path, propagation: nix::mount::MsFlags) {
     nix::mount::mount(None::<&str>, directory, None::<&str>, propagation, None::<&str>).unwrap();
 }
 
-fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
+fn rshared_bind_propagates_to_host_and_requires_shared_source(lab: &Lab) {
     let parent = lab.path("outwards");
     // Two nested mounts, which must behave the same for the container.
     let inner = parent.join("inner");
@@ -229,9 +253,9 @@ fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
     for (inside, outside) in [("/m/below", parent.join("below/seen")), ("/m/inner/below", inner.join("below/seen"))] {
         let mounted = running.exec_script(&format!("mount -t tmpfs tmpfs {inside} && touch {inside}/seen"));
         assert_eq!(mounted.code, Some(0), "{mounted:?}");
-        assert!(outside.exists(), "the host does not see {inside}");
+        assert!(outside.exists(), "the mount at {inside} did not propagate to the host");
         assert_eq!(running.exec_script(&format!("umount {inside}")).code, Some(0));
-        assert!(!outside.exists(), "the host sees {inside} still");
+        assert!(!outside.exists(), "the unmount of {inside} did not propagate to the host");
     }
     running.stop();
     nix::mount::umount2(&inner, nix::mount::MntFlags::MNT_DETACH).unwrap();
@@ -242,7 +266,7 @@ fn mounts_travel_to_a_host_that_shares(lab: &Lab) {
     nix::mount::umount2(&parent, nix::mount::MntFlags::MNT_DETACH).unwrap();
 }
 
-fn tmpfs_and_shm(lab: &Lab) {
+fn tmpfs_options_and_dev_shm_settings_are_applied(lab: &Lab) {
     let mut config =
         lab.config(&["sh", "-c", "grep -E ' /(t|u|dev/shm) ' /proc/mounts | cut -d' ' -f2-4; touch /dev/shm/x"]);
     config.mounts = vec![tmpfs("/t", "size=1m,mode=1777"), tmpfs("/u", "exec,ro")];
@@ -259,7 +283,7 @@ fn tmpfs_and_shm(lab: &Lab) {
     assert!(shared.join("x").exists());
 }
 
-fn below_sys_and_over_dev(lab: &Lab) {
+fn user_mounts_can_replace_dev_mqueue_and_cgroup_mounts(lab: &Lab) {
     let host = lab.path("late");
     fs::create_dir_all(&host).unwrap();
     fs::write(host.join("file"), "late").unwrap();
@@ -279,7 +303,7 @@ fn below_sys_and_over_dev(lab: &Lab) {
     assert_eq!(lab.run(&config).text(), "tmpfs");
 }
 
-fn read_only_root(lab: &Lab) {
+fn read_only_rootfs_rejects_writes_except_on_tmpfs(lab: &Lab) {
     let mut config = lab.config(&[
         "sh",
         "-c",
@@ -291,7 +315,7 @@ fn read_only_root(lab: &Lab) {
     assert_eq!(lab.run(&config).text(), "refused\nwritten");
 }
 
-fn second_start_keeps_files_and_nothing_else(lab: &Lab) {
+fn writable_layer_survives_restart_and_holds_no_runtime_files(lab: &Lab) {
     let mut config = lab.config(&["sh", "-c", "echo $(cat /kept 2>/dev/null); echo again >> /kept"]);
     assert_eq!(lab.run(&config).text(), "");
     assert_eq!(lab.run(&config).text(), "again");
@@ -311,7 +335,7 @@ fn second_start_keeps_files_and_nothing_else(lab: &Lab) {
     assert_eq!(lab.run(&config).code, Some(0));
 }
 
-fn volatile_root_can_be_mounted_again(lab: &Lab) {
+fn volatile_overlay_can_be_remounted_after_exit_or_shim_kill(lab: &Lab) {
     let mut config =
         lab.config(&["sh", "-c", "echo x >> /kept; cat /kept; grep -c '^overlay / .*volatile' /proc/mounts"]);
     config.rootfs.volatile = true;
@@ -327,7 +351,7 @@ fn volatile_root_can_be_mounted_again(lab: &Lab) {
     assert_eq!(lab.run(&config).text(), "x\nx\nx\n1");
 }
 
-fn many_layers(lab: &Lab) {
+fn rootfs_mounts_120_layers_with_separators_in_their_names(lab: &Lab) {
     let mut config = lab.config(&["cat", "/number"]);
     for number in 0..120 {
         let name = format!("many,:{number}");
@@ -338,7 +362,7 @@ fn many_layers(lab: &Lab) {
     assert_eq!(lab.run(&config).text(), "119");
 }
 
-fn links_for_kernel_directories_are_refused(lab: &Lab) {
+fn image_with_symlink_at_proc_sys_or_dev_is_rejected(lab: &Lab) {
     for name in ["proc", "sys", "dev"] {
         let layer = lab.path("layers").join(format!("link-{name}"));
         fs::create_dir_all(&layer).unwrap();
@@ -351,7 +375,7 @@ fn links_for_kernel_directories_are_refused(lab: &Lab) {
     }
 }
 
-fn links_out_of_the_container_stay_inside(lab: &Lab) {
+fn image_symlinks_in_mount_targets_resolve_inside_rootfs(lab: &Lab) {
     let outside = lab.path("outside");
     fs::create_dir_all(&outside).unwrap();
     let layer = lab.path("layers/hostile");
@@ -372,11 +396,11 @@ fn links_out_of_the_container_stay_inside(lab: &Lab) {
     config.process.cwd = "/relative/cwd".to_owned();
     let outcome = lab.run(&config);
     assert!(outcome.text().starts_with("/dangling\n\n/absolute/made:\nfile\n"), "{outcome:?}");
-    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "something was made on the host");
+    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "a file was created outside the rootfs");
 }
 
-/// Another container may share the directory, and would see the next mount while it is being set up.
-fn links_lead_no_mount_over_what_others_go_by(lab: &Lab) {
+/// Later mounts are set up through these paths. Another container that shares a directory mounted over one would see those mounts.
+fn mount_target_resolving_to_root_proc_or_dev_is_rejected(lab: &Lab) {
     let shared = lab.path("covering");
     fs::create_dir_all(&shared).unwrap();
     for link_target in ["/", "/dev", "/dev/.skep", "/dev/.skep/1", "/proc/self"] {
@@ -402,7 +426,7 @@ fn links_lead_no_mount_over_what_others_go_by(lab: &Lab) {
     assert_eq!(fs::read_dir(&shared).unwrap().count(), 0);
 }
 
-fn bad_mounts_are_refused_with_a_reason(lab: &Lab) {
+fn invalid_mounts_are_rejected_with_specific_errors(lab: &Lab) {
     let failure = |mount: Mount| {
         let mut config = lab.config(&["true"]);
         config.mounts = vec![mount];

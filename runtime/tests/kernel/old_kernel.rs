@@ -10,15 +10,18 @@ use crate::Case;
 use crate::lab::{Lab, process};
 
 pub(crate) const CASES: &[Case] = &[
-    ("old_kernel::new_calls_are_missing_there", new_calls_are_missing_there),
-    ("old_kernel::start_and_exec_work", start_and_exec_work),
-    ("old_kernel::terminals_work", terminals_work),
-    ("old_kernel::pausing_and_cleaning_up_work", pausing_and_cleaning_up_work),
+    (
+        "old_kernel::old_kernel_emulation_returns_enosys_for_new_syscalls",
+        old_kernel_emulation_returns_enosys_for_new_syscalls,
+    ),
+    ("old_kernel::start_and_exec_are_confined_without_new_syscalls", start_and_exec_are_confined_without_new_syscalls),
+    ("old_kernel::start_and_exec_get_pty_without_new_syscalls", start_and_exec_get_pty_without_new_syscalls),
+    ("old_kernel::pause_and_cleanup_work_without_new_syscalls", pause_and_cleanup_work_without_new_syscalls),
 ];
 
 const ROLE: &[&str] = &["__old-kernel"];
 
-/// The first number of the table all architectures share; Linux 4.18 has none of them.
+/// The first system call number that is the same on all architectures. Linux 4.18 has no calls from this number on.
 const FIRST_MISSING: u32 = 424;
 
 /// Installs the filter and re-executes this binary in another role.
@@ -28,7 +31,7 @@ pub(crate) fn become_old(arguments: &[String]) {
     panic!("{error}");
 }
 
-fn new_calls_are_missing_there(lab: &Lab) {
+fn old_kernel_emulation_returns_enosys_for_new_syscalls(lab: &Lab) {
     let mut config = lab.config(&["grep", "^Seccomp_filters:", "/proc/self/status"]);
     config.seccomp = skep_runtime::kernel::Seccomp::Unconfined;
     let outcome = lab.start_by(&config, ROLE, "").finish();
@@ -44,7 +47,7 @@ const STATUS: &str = "grep -E '^(CapBnd|CapEff|NoNewPrivs|Seccomp|Seccomp_filter
 const EXPECTED: &str = "CapEff:\t00000000a80425fb\nCapBnd:\t00000000a80425fb\nNoNewPrivs:\t0\nSeccomp:\t2\n\
     Seccomp_filters:\t2\n0\n1\n2\nrefused\n0\n1\nbox\n0";
 
-fn start_and_exec_work(lab: &Lab) {
+fn start_and_exec_are_confined_without_new_syscalls(lab: &Lab) {
     let config = lab.config(&["sh", "-c", STATUS]);
     assert_eq!(lab.start_by(&config, ROLE, "").finish().text(), EXPECTED);
     let mut sleeping = lab.config(&["sleep", "600"]);
@@ -74,7 +77,7 @@ fn start_and_exec_work(lab: &Lab) {
     running.stop();
 }
 
-fn terminals_work(lab: &Lab) {
+fn start_and_exec_get_pty_without_new_syscalls(lab: &Lab) {
     let mut config = lab.config(&["sh", "-c", "tty; test -c /dev/console && echo console"]);
     config.process.terminal = true;
     let outcome = lab.start_by(&config, ROLE, "").finish();
@@ -86,7 +89,7 @@ fn terminals_work(lab: &Lab) {
     running.stop();
 }
 
-fn pausing_and_cleaning_up_work(lab: &Lab) {
+fn pause_and_cleanup_work_without_new_syscalls(lab: &Lab) {
     let before = lab.leaks();
     let running = lab.start_by(&lab.config(&["sleep", "600"]), ROLE, "").up();
     let paths = skep_runtime::kernel::cgroup::Paths::find(&running.config.cgroup).unwrap();

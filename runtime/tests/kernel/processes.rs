@@ -8,20 +8,32 @@ use crate::Case;
 use crate::lab::{Lab, process};
 
 pub(crate) const CASES: &[Case] = &[
-    ("processes::exit_codes_are_those_of_the_program", exit_codes_are_those_of_the_program),
-    ("processes::programs_that_cannot_run_are_named_in_dockers_words", programs_that_cannot_run),
-    ("processes::users_groups_and_homes", users_groups_and_homes),
-    ("processes::numbers_are_ids_whatever_the_image_calls_root", numbers_are_ids_whatever_the_image_calls_root),
-    ("processes::working_directories", working_directories),
-    ("processes::terminals", terminals),
-    ("processes::interrupts_reach_the_foreground", interrupts_reach_the_foreground),
-    ("processes::streams_belong_to_the_user", streams_belong_to_the_user),
-    ("processes::limits_and_masks", limits_and_masks),
-    ("processes::many_executed_at_once", many_executed_at_once),
-    ("processes::shim_starts_again_and_executes_itself", shim_starts_again_and_executes_itself),
+    ("processes::start_and_exec_report_process_exit_code", start_and_exec_report_process_exit_code),
+    (
+        "processes::missing_or_non_executable_command_gives_docker_error_and_exit_code",
+        missing_or_non_executable_command_gives_docker_error_and_exit_code,
+    ),
+    (
+        "processes::user_lookup_sets_ids_and_home_and_handles_invalid_input",
+        user_lookup_sets_ids_and_home_and_handles_invalid_input,
+    ),
+    ("processes::numeric_user_and_group_are_not_looked_up_as_names", numeric_user_and_group_are_not_looked_up_as_names),
+    (
+        "processes::missing_working_directory_is_created_for_start_but_fails_exec",
+        missing_working_directory_is_created_for_start_but_fails_exec,
+    ),
+    (
+        "processes::start_and_exec_get_pty_with_requested_size_and_input",
+        start_and_exec_get_pty_with_requested_size_and_input,
+    ),
+    ("processes::ctrl_c_on_exec_terminal_sends_sigint", ctrl_c_on_exec_terminal_sends_sigint),
+    ("processes::non_root_user_can_open_dev_stdout_and_dev_stderr", non_root_user_can_open_dev_stdout_and_dev_stderr),
+    ("processes::rlimits_umask_and_oom_score_adj_are_applied", rlimits_umask_and_oom_score_adj_are_applied),
+    ("processes::concurrent_execs_each_report_their_exit_code", concurrent_execs_each_report_their_exit_code),
+    ("processes::one_shim_can_restart_container_and_exec_in_it", one_shim_can_restart_container_and_exec_in_it),
 ];
 
-fn exit_codes_are_those_of_the_program(lab: &Lab) {
+fn start_and_exec_report_process_exit_code(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     for (script, code) in [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 137), ("kill -15 $$", 143)] {
         assert_eq!(running.exec_script(script).code, Some(code), "exec {script}");
@@ -31,7 +43,7 @@ fn exit_codes_are_those_of_the_program(lab: &Lab) {
     assert_eq!(running.stop().code, Some(137));
 }
 
-fn programs_that_cannot_run(lab: &Lab) {
+fn missing_or_non_executable_command_gives_docker_error_and_exit_code(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     for (program, message, code) in [
         ("nosuch", "exec: \"nosuch\": executable file not found in $PATH", 127),
@@ -49,7 +61,7 @@ fn programs_that_cannot_run(lab: &Lab) {
     assert!(lab.run(&lab.config(&[])).failure().contains("no command specified"));
 }
 
-fn users_groups_and_homes(lab: &Lab) {
+fn user_lookup_sets_ids_and_home_and_handles_invalid_input(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     for (user, groups, expected) in [
         ("", &[][..], "0 0 0 /root"),
@@ -77,14 +89,14 @@ fn users_groups_and_homes(lab: &Lab) {
         assert_eq!(lab.run(&config).failure(), message);
         assert_eq!(running.exec(process).failure(), message);
     }
-    // The user lookup must neither block on such image files nor read them to the end.
+    // The user lookup must not block on a FIFO at /etc/passwd, or try to read it to the end.
     let outcome = running.exec_script("rm /etc/passwd && mknod /etc/passwd p");
     assert_eq!(outcome.code, Some(0), "{outcome:?}");
     assert_eq!(running.exec_script("echo $HOME").text(), "/");
     running.stop();
 }
 
-fn numbers_are_ids_whatever_the_image_calls_root(lab: &Lab) {
+fn numeric_user_and_group_are_not_looked_up_as_names(lab: &Lab) {
     let etc = lab.path("layers/misnamed/etc");
     fs::create_dir_all(&etc).unwrap();
     let passwd = "1000:x:0:0::/root:/bin/sh\n+1000:x:0:0::/root:/bin/sh\nalice:x:1001:1001::/home/alice:/bin/sh\n";
@@ -113,7 +125,7 @@ fn numbers_are_ids_whatever_the_image_calls_root(lab: &Lab) {
     running.stop();
 }
 
-fn working_directories(lab: &Lab) {
+fn missing_working_directory_is_created_for_start_but_fails_exec(lab: &Lab) {
     let mut config = lab.config(&["pwd"]);
     config.process.cwd = "/var/run/made/here".to_owned();
     assert_eq!(lab.run(&config).text(), "/run/made/here");
@@ -131,7 +143,7 @@ fn working_directories(lab: &Lab) {
     running.stop();
 }
 
-fn terminals(lab: &Lab) {
+fn start_and_exec_get_pty_with_requested_size_and_input(lab: &Lab) {
     let script = "tty; stty size; test -t 0 && test -t 1 && test -t 2 && echo all; \
                   test -c /dev/console && echo console; echo > /dev/tty; read line; echo got $line";
     let with_terminal = |user: &str| {
@@ -159,7 +171,7 @@ fn terminals(lab: &Lab) {
     running.stop();
 }
 
-fn interrupts_reach_the_foreground(lab: &Lab) {
+fn ctrl_c_on_exec_terminal_sends_sigint(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     let mut process =
         process(&["sh", "-c", "trap 'echo interrupted; exit 3' INT; echo ready; while true; do read x; done"]);
@@ -169,7 +181,7 @@ fn interrupts_reach_the_foreground(lab: &Lab) {
     running.stop();
 }
 
-fn streams_belong_to_the_user(lab: &Lab) {
+fn non_root_user_can_open_dev_stdout_and_dev_stderr(lab: &Lab) {
     // Like nginx, whose log files are symlinks to these paths.
     let script = "echo out > /dev/stdout; echo err > /dev/stderr";
     let mut config = lab.config(&["sh", "-c", script]);
@@ -183,7 +195,7 @@ fn streams_belong_to_the_user(lab: &Lab) {
     running.stop();
 }
 
-fn limits_and_masks(lab: &Lab) {
+fn rlimits_umask_and_oom_score_adj_are_applied(lab: &Lab) {
     let mut config = lab.config(&["sh", "-c", "ulimit -n; ulimit -c; umask; cat /proc/self/oom_score_adj"]);
     let limit = |name: &str, soft, hard| Ulimit { name: name.to_owned(), soft, hard };
     config.process.rlimits = vec![limit("nofile", 100, 200), limit("core", 0, 0)];
@@ -201,7 +213,7 @@ fn limits_and_masks(lab: &Lab) {
     }
 }
 
-fn many_executed_at_once(lab: &Lab) {
+fn concurrent_execs_each_report_their_exit_code(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     let started = running.started();
     std::thread::scope(|scope| {
@@ -225,7 +237,7 @@ fn many_executed_at_once(lab: &Lab) {
     running.stop();
 }
 
-fn shim_starts_again_and_executes_itself(lab: &Lab) {
+fn one_shim_can_restart_container_and_exec_in_it(lab: &Lab) {
     let config = lab.config(&["sh", "-c", "echo x >> /kept; cat /kept | wc -l; sleep 600"]);
     let mut request = lab.request(&config);
     request.starts = 3;

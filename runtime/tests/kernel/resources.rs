@@ -9,21 +9,30 @@ use crate::Case;
 use crate::lab::Lab;
 
 pub(crate) const CASES: &[Case] = &[
-    ("resources::limits_are_seen_from_inside", limits_are_seen_from_inside),
-    ("resources::real_time_is_had_where_the_kernel_gives_it", real_time_is_had_where_the_kernel_gives_it),
-    ("resources::memory_limit_kills_and_is_counted", memory_limit_kills_and_is_counted),
-    ("resources::process_limit_holds_for_executed_ones", process_limit_holds_for_executed_ones),
-    ("resources::every_hierarchy_is_joined", every_hierarchy_is_joined),
-    ("resources::counters_and_pause", counters_and_pause),
-    ("resources::sysctls_of_its_namespaces_only", sysctls_of_its_namespaces_only),
-    ("resources::host_is_checked", host_is_checked),
+    ("resources::cgroup_limits_are_visible_inside_container", cgroup_limits_are_visible_inside_container),
+    (
+        "resources::cpu_rt_runtime_is_applied_or_rejected_if_kernel_lacks_it",
+        cpu_rt_runtime_is_applied_or_rejected_if_kernel_lacks_it,
+    ),
+    ("resources::exceeding_memory_limit_causes_counted_oom_kill", exceeding_memory_limit_causes_counted_oom_kill),
+    ("resources::pids_limit_applies_to_exec_processes", pids_limit_applies_to_exec_processes),
+    ("resources::container_joins_its_cgroup_in_every_hierarchy", container_joins_its_cgroup_in_every_hierarchy),
+    (
+        "resources::cgroup_stats_reflect_cpu_usage_pause_and_limit_updates",
+        cgroup_stats_reflect_cpu_usage_pause_and_limit_updates,
+    ),
+    (
+        "resources::namespaced_sysctls_are_applied_and_others_are_rejected",
+        namespaced_sysctls_are_applied_and_others_are_rejected,
+    ),
+    ("resources::host_check_passes_on_supported_host", host_check_passes_on_supported_host),
 ];
 
 fn legacy() -> bool {
     !std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
 }
 
-fn limits_are_seen_from_inside(lab: &Lab) {
+fn cgroup_limits_are_visible_inside_container(lab: &Lab) {
     let script = if legacy() {
         "cd /sys/fs/cgroup; cat memory/memory.limit_in_bytes pids/pids.max cpu/cpu.cfs_quota_us cpu/cpu.shares cpuset/cpuset.cpus"
     } else {
@@ -41,10 +50,10 @@ fn limits_are_seen_from_inside(lab: &Lab) {
     };
     assert_eq!(lab.run(&config).text(), "33554432\n77\n150000\n512\n0");
     config.resources.limits = CgroupLimits { cpuset_cpus: Some("4000".to_owned()), ..CgroupLimits::default() };
-    assert!(lab.run(&config).failure().contains("cpuset"), "an impossible set of CPUs");
+    assert!(lab.run(&config).failure().contains("cpuset"), "a cpuset with a nonexistent CPU must be rejected");
 }
 
-fn real_time_is_had_where_the_kernel_gives_it(lab: &Lab) {
+fn cpu_rt_runtime_is_applied_or_rejected_if_kernel_lacks_it(lab: &Lab) {
     let mut config = lab.config(&["cat", "/sys/fs/cgroup/cpu/cpu.rt_runtime_us"]);
     config.resources.limits.cpu_rt_runtime = Some(5_000);
     let outcome = lab.run(&config);
@@ -54,7 +63,7 @@ fn real_time_is_had_where_the_kernel_gives_it(lab: &Lab) {
     }
 }
 
-fn memory_limit_kills_and_is_counted(lab: &Lab) {
+fn exceeding_memory_limit_causes_counted_oom_kill(lab: &Lab) {
     let mut config = lab.config(&["dd", "if=/dev/zero", "of=/dev/shm/x", "bs=1M", "count=60"]);
     config.resources.limits.memory = Some(16 << 20);
     config.resources.limits.memory_swap = Some(16 << 20);
@@ -63,7 +72,7 @@ fn memory_limit_kills_and_is_counted(lab: &Lab) {
     assert!(outcome.oom_kills >= 1, "{outcome:?}");
 }
 
-fn process_limit_holds_for_executed_ones(lab: &Lab) {
+fn pids_limit_applies_to_exec_processes(lab: &Lab) {
     let mut config = lab.config(&["sleep", "600"]);
     config.resources.limits.pids = Some(5);
     let running = lab.start(&config).up();
@@ -72,7 +81,7 @@ fn process_limit_holds_for_executed_ones(lab: &Lab) {
     running.stop();
 }
 
-fn every_hierarchy_is_joined(lab: &Lab) {
+fn container_joins_its_cgroup_in_every_hierarchy(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
     let name = format!("/rtk-kernel-test/{}", running.config.cgroup.name);
     let check = |text: &str| {
@@ -87,7 +96,7 @@ fn every_hierarchy_is_joined(lab: &Lab) {
     running.stop();
 }
 
-fn counters_and_pause(lab: &Lab) {
+fn cgroup_stats_reflect_cpu_usage_pause_and_limit_updates(lab: &Lab) {
     let running = lab.start(&lab.config(&["sh", "-c", "while true; do :; done"])).up();
     let paths = Paths::find(&running.config.cgroup).unwrap();
     let busy = || paths.stats().unwrap().cpu_usage_ns;
@@ -108,9 +117,9 @@ fn counters_and_pause(lab: &Lab) {
     std::thread::sleep(std::time::Duration::from_millis(30));
     // A process counts as frozen shortly before it leaves its CPU.
     let later = busy();
-    assert!(later - frozen < 1_000_000, "it goes on: {frozen} {later}");
+    assert!(later - frozen < 1_000_000, "CPU usage grew while paused: from {frozen} to {later} ns");
     paths.thaw().unwrap();
-    until("it does not go on", &|| busy() > later + 1_000_000);
+    until("CPU usage did not grow after unpausing", &|| busy() > later + 1_000_000);
     paths.update(&CgroupLimits { memory: Some(64 << 20), ..CgroupLimits::default() }).unwrap();
     assert_eq!(paths.stats().unwrap().memory_limit, 64 << 20);
     // A paused container can be removed.
@@ -121,7 +130,7 @@ fn counters_and_pause(lab: &Lab) {
     assert!(paths.stats().is_err());
 }
 
-fn sysctls_of_its_namespaces_only(lab: &Lab) {
+fn namespaced_sysctls_are_applied_and_others_are_rejected(lab: &Lab) {
     let mut config = lab.config(&["cat", "/proc/sys/net/ipv4/ip_forward", "/proc/sys/kernel/msgmax"]);
     let mut set = |name: &str, value: &str| config.sysctls.insert(name.to_owned(), value.to_owned());
     set("net.ipv4.ip_forward", "1");
@@ -137,6 +146,6 @@ fn sysctls_of_its_namespaces_only(lab: &Lab) {
     assert!(lab.run(&config).failure().contains("net.ipv4.no_such"));
 }
 
-fn host_is_checked(lab: &Lab) {
+fn host_check_passes_on_supported_host(lab: &Lab) {
     kernel::check_host(&lab.config(&[]).cgroup).unwrap();
 }

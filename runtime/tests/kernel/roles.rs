@@ -71,7 +71,7 @@ impl Outcome {
     pub(crate) fn failure(&self) -> &str {
         match &self.error {
             Some(error) => error,
-            None => panic!("it ran: {self:?}"),
+            None => panic!("expected an error, but the process ran: {self:?}"),
         }
     }
 
@@ -88,7 +88,7 @@ impl Outcome {
     }
 }
 
-/// Plays the role named by the arguments, if any. Returns the exit code.
+/// Runs the entry point that the arguments name, if any. Returns the exit code.
 pub(crate) fn dispatch(arguments: &[String]) -> Option<i32> {
     let out = arguments.get(2).map(PathBuf::from);
     match arguments.get(1)?.as_str() {
@@ -237,7 +237,7 @@ fn execute(out: &Path) {
     publish(&out.join("outcome.json"), &outcome);
 }
 
-/// Types, reads and waits until the program has ended.
+/// Writes the terminal input, reads the output and waits for the process to exit.
 fn watch(pid: i32, terminal: Option<OwnedFd>, input: &str, out: &Path, outcome: &mut Outcome) {
     let mut screen = Vec::new();
     if let Some(terminal) = terminal {

@@ -200,7 +200,11 @@ fn container_stops_when_its_lease_is_not_renewed(node: &Node) {
     node.runtime.lease(&id, Some(Duration::ZERO)).unwrap();
     assert_eq!(node.runtime.wait(&id).unwrap(), 5);
     let state = node.state(&id);
-    assert_eq!((state.status, state.restart_count), (Status::Exited, 0), "no restart policy brings it back");
+    assert_eq!(
+        (state.status, state.restart_count),
+        (Status::Exited, 0),
+        "the restart policy must not apply after the lease expires"
+    );
     assert!(state.error.contains("nobody has said in time"), "{}", state.error);
     assert!(matches!(node.runtime.lease(&id, lease), Err(Error::NotRunning(_))));
 }
@@ -491,7 +495,7 @@ fn background_processes_do_not_inherit_caller_fds(node: &Node) {
     let (mut reader, writer) = leaking();
     let id = node.run(&node.config(&["sleep", "1000"]));
     drop(writer);
-    assert!(!is_held(&mut reader), "the shim, or its container, holds what its starter had open");
+    assert!(!is_held(&mut reader), "the shim or its container inherited the caller's pipe");
 
     let (mut reader, writer) = leaking();
     let options = ExecOptions { args: vec!["sleep".to_owned(), "1000".to_owned()], ..ExecOptions::default() };
@@ -499,7 +503,7 @@ fn background_processes_do_not_inherit_caller_fds(node: &Node) {
         node.runtime.exec_detached(&id, &ExecOptions { tty, ..options.clone() }).unwrap();
     }
     drop(writer);
-    assert!(!is_held(&mut reader), "a program that was left, or its keeper, holds what its starter had open");
+    assert!(!is_held(&mut reader), "a detached exec process or its helper inherited the caller's pipe");
 
     // Ending a session or a service kills every process in its cgroups.
     let keeper = std::fs::read_dir("/proc").unwrap().flatten().find(|entry| {

@@ -12,7 +12,7 @@ use skep_runtime::config::{ContainerConfig, MountSpec, MountType, NetworkMode};
 use skep_runtime::state::{ContainerState, Status};
 use skep_runtime::{LogOptions, LogStream, RemoveOptions, Roots, Runtime};
 
-/// A test, by its name.
+/// A test's name and function.
 pub(crate) type Case = (&'static str, fn(&Node));
 
 pub(crate) const IMAGE: &str = "busybox:test";
@@ -100,7 +100,7 @@ impl Node {
             if condition(&state) {
                 return state;
             }
-            assert!(Instant::now() < deadline, "never got there: {state:?}");
+            assert!(Instant::now() < deadline, "timed out waiting for the container state: {state:?}");
             self.runtime.wait_for_container_change(id, Duration::from_millis(200)).unwrap();
         }
     }
@@ -115,7 +115,7 @@ impl Node {
     pub(crate) fn until_printed(&self, id: &str, text: &str) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !self.log(id, LogStream::Stdout).contains(text) {
-            assert!(Instant::now() < deadline, "{text:?} never came");
+            assert!(Instant::now() < deadline, "timed out waiting for {text:?} on stdout");
             self.runtime.wait_for_container_change(id, Duration::from_millis(200)).unwrap();
         }
     }

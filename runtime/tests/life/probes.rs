@@ -50,7 +50,7 @@ fn unchanged_health_status_does_not_rewrite_state_json(node: &Node) {
     };
     assert_eq!(written_after(2), written_after(4));
     node.runtime.stop(&id, &StopOptions { signal: None, timeout: Some(0) }).unwrap();
-    assert!(node.state(&id).health.unwrap().log.len() >= 4, "all of it is on record in the end");
+    assert!(node.state(&id).health.unwrap().log.len() >= 4, "the final state must include the health check log");
 }
 
 fn health_probe_blocked_opening_its_executable_does_not_block_shim(node: &Node) {

@@ -68,7 +68,7 @@ fn read_output_until(session: &Session, done: impl Fn(&str) -> bool) -> (String,
 fn wait_for_path(node: &Node, id: &str, path: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !node.exec(id, &["test", "-e", path]).status.success() {
-        assert!(Instant::now() < deadline, "{path} never came");
+        assert!(Instant::now() < deadline, "timed out waiting for {path}");
     }
 }
 
@@ -179,7 +179,7 @@ fn log_follower_try_next_does_not_block(node: &Node) {
 fn awaited(result: Result<Ahead>) -> Awaited {
     match result.unwrap() {
         Ahead::Awaited(pending) => pending,
-        Ahead::Running(_) => panic!("nobody has started it"),
+        Ahead::Running(_) => panic!("the container is running before it was started"),
     }
 }
 

@@ -3,14 +3,14 @@
 //!
 //! | what was possible | shown by |
 //! |---|---|
-//! | CVE-2016-3697: a number as user is taken for a name of the image's | `numbers_are_ids_whatever_the_image_calls_root` |
+//! | CVE-2016-3697: a number as user is taken for a name of the image's | `numeric_user_and_group_are_not_looked_up_as_names` |
 //! | CVE-2016-9962: a container looks into the process that joins it | `exec_process_is_non_dumpable_before_joining_container` |
 //! | CVE-2017-14992: a small layer takes all memory when it is unpacked | `layer_entries_that_exceed_limits_are_rejected`, `layer_decompression_stops_when_the_reader_is_dropped` |
-//! | CVE-2018-10892, CVE-2020-8694: files of the kernel are open in /proc and /sys | `kernel_paths_are_masked_and_read_only` |
+//! | CVE-2018-10892, CVE-2020-8694: files of the kernel are open in /proc and /sys | `sensitive_proc_and_sys_paths_are_masked_or_read_only` |
 //! | CVE-2018-15664, CVE-2019-10152, CVE-2019-18466, CVE-2021-41089, CVE-2026-41568, CVE-2026-42306: `cp` follows a link that a container exchanges | `symlink_swap_race_does_not_redirect_cp_or_mounts_to_host` |
-//! | CVE-2019-5736: a container overwrites the program that started it | `own_program_cannot_be_overwritten` |
+//! | CVE-2019-5736: a container overwrites the program that started it | `container_cannot_overwrite_runtime_binary` |
 //! | CVE-2019-14271: `cp` loads what the container has for a library | `binary_is_statically_linked` |
-//! | CVE-2019-16884, CVE-2019-19921, CVE-2023-27561, CVE-2023-28642, CVE-2026-41579: an image's link or a volume lies where /proc or /dev should | `links_for_kernel_directories_are_refused`, `oci_rootfs_symlink_cannot_redirect_mount_over_proc` |
+//! | CVE-2019-16884, CVE-2019-19921, CVE-2023-27561, CVE-2023-28642, CVE-2026-41579: an image's link or a volume lies where /proc or /dev should | `image_with_symlink_at_proc_sys_or_dev_is_rejected`, `oci_rootfs_symlink_cannot_redirect_mount_over_proc` |
 //! | CVE-2020-15157: a password goes where a registry sends its client | `registry_credentials_are_not_sent_to_redirect_target` |
 //! | CVE-2021-21285: a malformed manifest ends the engine | `hostile_manifests_are_parsed_or_rejected` |
 //! | CVE-2021-30465, CVE-2024-45310: a link is exchanged in a volume while something is mounted there | `symlink_swap_race_does_not_redirect_cp_or_mounts_to_host` |
@@ -21,16 +21,16 @@
 //! | CVE-2022-0492: the kernel starts, on the machine, what a container has told it by way of its cgroups | `container_cannot_write_cgroup_release_agent` |
 //! | CVE-2022-23471, CVE-2025-64329: each client that attaches and leaves costs something for ever | `api_streams_to_two_hundred_clients_without_leaks` |
 //! | CVE-2022-23648: an image's volume lies above its root | `image_volume_path_with_dot_dot_exposes_no_host_files` |
-//! | CVE-2022-24769, CVE-2022-27649, CVE-2022-27650: capabilities are inherited | `status_is_dockers_for_start_and_exec` |
-//! | CVE-2022-36109, CVE-2023-25173: a program has other groups than its user | `status_is_dockers_for_start_and_exec` |
+//! | CVE-2022-24769, CVE-2022-27649, CVE-2022-27650: capabilities are inherited | `capabilities_groups_and_seccomp_match_docker_for_start_and_exec` |
+//! | CVE-2022-36109, CVE-2023-25173: a program has other groups than its user | `capabilities_groups_and_seccomp_match_docker_for_start_and_exec` |
 //! | CVE-2023-25153: an archive's documents fill the memory | `image_load_fails_once_repeated_config_reads_exceed_total_size_limit` |
 //! | CVE-2023-28840, CVE-2023-28841, CVE-2023-28842: an encrypted network carries plain text, or takes it | `encrypted_networks_carry_nothing_in_plain_text` |
-//! | CVE-2024-21626: a directory of the host's is left open | `working_directory_outside_is_refused`, `no_program_is_found_by_way_of_a_descriptor` |
-//! | CVE-2024-40635: a number as user is so large that it is root's | `users_groups_and_homes` |
+//! | CVE-2024-21626: a directory of the host's is left open | `working_directory_in_proc_self_fd_is_rejected`, `host_binary_cannot_be_executed_through_leaked_fd` |
+//! | CVE-2024-40635: a number as user is so large that it is root's | `user_lookup_sets_ids_and_home_and_handles_invalid_input` |
 //! | CVE-2025-31133, CVE-2025-52565: /dev/null or a terminal is replaced before it is mounted somewhere | `replaced_dev_null_or_ptmx_is_not_used_as_the_device` |
 //! | CVE-2025-62518: two readers find different files in an archive | `ambiguous_tar_extension_headers_are_rejected` |
 //! | CVE-2026-41567: `cp` has an archive unpacked by a program of the container's | `xz_and_bzip2_are_decompressed_and_other_input_passes_through` |
-//! | CVE-2026-47262: an image's list of users fills the memory | `users_groups_and_homes`, `truncated_last_passwd_line_is_dropped` |
+//! | CVE-2026-47262: an image's list of users fills the memory | `user_lookup_sets_ids_and_home_and_handles_invalid_input`, `truncated_last_passwd_line_is_dropped` |
 //! | CVE-2026-53488: an image's labels are taken for orders | `swarm_task_labels_are_not_inherited_from_image` |
 
 use std::fs;
