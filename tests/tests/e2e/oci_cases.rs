@@ -2,12 +2,12 @@
 //!
 //! | key | |
 //! |---|---|
-//! | `case`, `section` | what it is about, and where the specification, or runc's manual, says so |
-//! | `where` | what the case needs of the kernel, as a script on the host; without it the case fails, unless it has `otherwise` |
-//! | `otherwise` | words of the refusal on a kernel that lacks that |
-//! | `vm` | the kind of virtual machine that has it; the case runs only there |
-//! | `prepare` | a script on the host, before the container is made |
-//! | `flags` | of `create` |
+//! | `case`, `section` | what the case checks, and the section of the specification or of runc's manual that requires it |
+//! | `where` | a script on the host that checks for a required kernel feature; without the feature the case fails, unless it has `otherwise` |
+//! | `otherwise` | expected error text on a kernel that lacks the feature |
+//! | `vm` | the kind of virtual machine that has the feature; the case runs only there |
+//! | `prepare` | a script on the host, before the container is created |
+//! | `flags` | extra flags for `create` |
 //! | `config` | values to set at paths in config.json; a value is appended to a list, and null removes the key |
 //! | `refused` | expected error text; otherwise the container is created, started, waited for and deleted |
 //! | `outside` | scripts on the host, and their expected output while the container waits to be started |
@@ -81,7 +81,7 @@ impl Trial<'_> {
         let unmet = self.case["where"].as_str().filter(|condition| self.host(condition).code != 0);
         let otherwise = unmet.and(self.case["otherwise"].as_str());
         if let (Some(condition), None) = (unmet, otherwise) {
-            return self.wrong.push(format!("this machine does not meet `{condition}`"));
+            return self.wrong.push(format!("this host does not meet `{condition}`"));
         }
         if let Some(script) = self.case["prepare"].as_str() {
             let prepared = self.host(script);
@@ -94,7 +94,7 @@ impl Trial<'_> {
             Some(reason) => {
                 let finished = self.bench.oci(&args_for("run"));
                 if finished.code != 1 || !finished.stderr.contains(reason) {
-                    self.wrong.push(format!("not refused for {reason:?}: {finished}"));
+                    self.wrong.push(format!("expected an error containing {reason:?}: {finished}"));
                 }
             }
             None => match self.bench.make(&args_for("create")) {
@@ -105,7 +105,7 @@ impl Trial<'_> {
         self.check_host("after");
         let leaked = self.bench.leftovers();
         if !leaked.is_empty() {
-            self.wrong.push(format!("left: {leaked:?}"));
+            self.wrong.push(format!("leaked resources: {leaked:?}"));
         }
     }
 
