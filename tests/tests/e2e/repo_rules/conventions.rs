@@ -9,7 +9,7 @@ fn every_source_file_starts_with_a_module_doc_comment() {
     for member in members() {
         for path in sources(&member) {
             let text = read(&path);
-            assert!(text.starts_with("//!"), "{path} does not begin with what it is");
+            assert!(text.starts_with("//!"), "{path} does not start with a module doc comment");
         }
     }
 }
@@ -35,7 +35,7 @@ fn deprecated_items_are_in_the_compat_module_of_their_crate() {
     let item = Regex::new(r#"#\[deprecated([^"\]]|"[^"]*")*\]\s*(#\[.*\]\s*)*pub [a-z]+ "#).unwrap();
     let paths = PRODUCT.iter().filter(|(_, code)| item.is_match(code)).map(|(path, _)| path);
     let (in_compat, elsewhere): (Vec<_>, Vec<_>) = paths.partition(|path| path.ends_with("/src/compat.rs"));
-    assert!(!in_compat.is_empty() && elsewhere.is_empty(), "move the deprecated items of {elsewhere:#?}");
+    assert!(!in_compat.is_empty() && elsewhere.is_empty(), "move deprecated items to src/compat.rs: {elsewhere:#?}");
 }
 
 #[test]
@@ -75,5 +75,5 @@ fn local_variables_avoid_vague_words() {
     let paths = members().into_iter().filter(|member| member != "tests/compat").flat_map(|member| sources(&member));
     let found: Vec<_> =
         paths.filter_map(|path| Some(format!("{path}: {}", binding.find(&read(&path))?.as_str()))).collect();
-    assert!(found.is_empty(), "{found:#?}");
+    assert!(found.is_empty(), "rename these vague variables: {found:#?}");
 }

@@ -22,18 +22,18 @@ fn assert_held(table: &str) {
         .lines()
         .filter(|line| line.starts_with("| ") && !line.starts_with("| what") && !line.starts_with("| invariant"))
         .collect();
-    assert!(rows.len() > 10, "{rows:?}");
+    assert!(rows.len() > 10, "the table has too few rows: {rows:?}");
     let everything: String = members().iter().flat_map(|member| sources(member)).map(|path| read(&path)).collect();
     for row in rows {
         let last_column = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap();
         let names: Vec<&str> = last_column.split('`').skip(1).step_by(2).collect();
-        assert!(!names.is_empty(), "nothing holds: {row}");
+        assert!(!names.is_empty(), "this row names no test, lint or file: {row}");
         for name in names {
             let test = format!("fn {}(", name.rsplit("::").next().unwrap());
             let lint = format!("{name} = ");
             let listed =
                 everything.contains(&test) || read("Cargo.toml").contains(&lint) || repository().join(name).exists();
-            assert!(listed, "there is no {name}, which is to hold: {row}");
+            assert!(listed, "no test, lint or file is called {name}, in this row: {row}");
         }
     }
 }
@@ -47,12 +47,16 @@ fn make_targets_and_paths_named_in_docs_exist() {
         for quoted in prose.split('`').skip(1).step_by(2) {
             if let Some(target) = quoted.strip_prefix("make ").and_then(|rest| rest.split(' ').next()) {
                 let is_history = page.ends_with("CHANGELOG.md");
-                assert!(is_history || makefile.contains(&format!("\n{target}:")), "{}: {quoted}", page.display());
+                assert!(
+                    is_history || makefile.contains(&format!("\n{target}:")),
+                    "{}: no such target: {quoted}",
+                    page.display()
+                );
             }
             let is_source = quoted.contains("/src/") || quoted.starts_with("tests/");
             if is_source && !quoted.contains([' ', '<', '*', '…']) {
                 for path in alternatives(quoted) {
-                    assert!(repository().join(&path).exists(), "{} names {path}", page.display());
+                    assert!(repository().join(&path).exists(), "{} names {path}, which does not exist", page.display());
                 }
             }
         }

@@ -199,7 +199,7 @@ fn modules_import_only_from_lower_layers() {
 fn cli_crate_does_not_use_tonic_or_cluster_crate() {
     for path in sources("cli") {
         for name in ["tonic", "skep_cluster"] {
-            assert!(!read(&path).contains(name), "{path} knows {name}: the engine's requests and answers are docker's");
+            assert!(!read(&path).contains(name), "{path} mentions {name}: use the engine's Docker API types instead");
         }
     }
 }
