@@ -46,7 +46,7 @@ pub(crate) enum Target {
     Update(TargetSettings),
 }
 
-/// The flags of a list without filters.
+/// The output flags of a list command that has no `--filter`.
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Output {

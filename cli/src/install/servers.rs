@@ -21,7 +21,7 @@ use crate::args::Command;
 use crate::args::usage::parse_command_line;
 use crate::parse::listen::Address;
 
-/// The socket in the run root of the server that `system dial-stdio` starts on demand.
+/// The socket of the API server that `system dial-stdio` starts on demand. It is in the run root.
 pub(crate) const DIAL_STDIO_SOCKET: &str = "dial-stdio.sock";
 /// How long to wait for a server to exit. It is well above the time that a server gives its requests to finish.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);

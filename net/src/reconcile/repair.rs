@@ -118,8 +118,8 @@ impl Net {
         Ok(())
     }
 
-    /// Whether the host's rules match the plan. Usually other programs changed only their own rules, and no container
-    /// needs checking.
+    /// Whether skep's firewall rules on the host are still as desired. This cheap check comes first, because another program usually
+    /// changes only its own rules, and then no container needs to be checked.
     fn host_rules_match_plan(&self, state: &State, linux: &mut Linux) -> Result<bool> {
         let (mut desired_plan, mut scope) = (Plan::default(), Scope::new());
         self.plan_shared_firewall_rules(state, &mut desired_plan, &mut scope);

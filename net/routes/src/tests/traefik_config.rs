@@ -64,7 +64,7 @@ fn report(resolved: &Resolved, severity: Severity) -> String {
 }
 
 #[test]
-fn a_router_is_served_only_where_traefik_serves_it() {
+fn traefik_router_is_served_only_on_the_public_http_and_https_entrypoints() {
     let redirect = "E.plain.http.redirections.entryPoint";
     for (fixed, labels, expected) in [
         ("", "", "Http:a.com"),

@@ -347,7 +347,7 @@ fn interrupted_multi_volume_restore_blocks_container_start_until_retried_or_undo
 }
 
 #[test]
-fn replacing_old_format_volume_keeps_data_id_on_renamed_copy_and_assigns_new_one() {
+fn replaced_old_format_volume_keeps_its_data_id_and_replacement_gets_a_new_id() {
     let node = Node::new().with_old_volume().with_complete_copy();
     let record = node.volumes.directory().join("data/volume.json");
     fs::write(record, r#"{"version": 1, "created": "2026-01-01T00:00:00.123456789Z"}"#).unwrap();

@@ -30,8 +30,8 @@ pub(super) fn parse_after_tag(tag: &str) -> Option<Timestamp> {
     tag.strip_prefix(AFTER_PREFIX)?.parse().ok()
 }
 
-/// Returns the path and timestamp of each snapshot that this snapshot's `after=DATE` tags list as saved before it. Tags whose date is not
-/// later than this snapshot's are ignored, so that the ordering cannot contain a cycle.
+/// Returns the snapshots that were saved before `file` but have a later date, as its `after=DATE` tags record. Other tags are ignored, so
+/// that the ordering cannot contain a cycle.
 fn later_dated_predecessors(file: &SnapshotFile) -> impl Iterator<Item = Key> {
     let dates = file.tags.iter().filter_map(|tag| parse_after_tag(tag));
     dates.filter(|date| *date > file.time.timestamp()).map(|date| (file.paths.to_string(), date))

@@ -51,7 +51,7 @@ impl HardLinks {
     }
 }
 
-/// A walk, which starts with the root itself. It holds the names of the current directory and its ancestors.
+/// A depth-first traversal of a directory tree, starting with its root. It holds the listings of the current directory and its ancestors.
 pub(crate) struct Walk {
     root: Option<Inode>,
     stack: Vec<(TreePath, File, Vec<OsString>)>,

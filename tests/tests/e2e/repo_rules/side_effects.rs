@@ -9,7 +9,7 @@ const COMMAND_LINE: &str = "cli/{src,client}/";
 const HELPER_DISPATCH: &str = "{runtime,cli/engine}/src/reexec.rs";
 
 #[test]
-fn environment_variables_are_read_only_in_allowlisted_source_files() {
+fn only_allowlisted_source_files_read_environment_variables() {
     assert_only_in(
         "",
         r"env::(\{[^}]*)?(var|args|home_dir)|of_current_process",
