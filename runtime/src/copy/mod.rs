@@ -8,9 +8,9 @@
 //! symlinks resolve inside it, and an archive from it cannot escape the destination directory.
 
 mod changes;
+mod hidden_paths;
 mod pack;
 mod status;
-mod tmpfs_guard;
 mod unpack;
 
 use std::fs::File;
@@ -31,8 +31,8 @@ use crate::records::state::Status;
 use crate::runtime::Runtime;
 
 pub use changes::{Change, ChangeKind};
+use hidden_paths::HiddenPaths;
 pub use status::PathStatus;
-use tmpfs_guard::TmpfsGuard;
 pub use unpack::Placement;
 
 /// The maximum directory depth to copy. Real trees are far shallower; an endless one would exhaust the agent's
@@ -113,11 +113,11 @@ impl Runtime {
             Owner::OfArchive => None,
             Owner::User => Some(self.record(name_or_id)?.0.resolved.user).filter(|user| !user.is_empty()),
         };
-        let copy_into_root = |root: &Root, tmpfs_guard: &TmpfsGuard| {
+        let copy_into_root = |root: &Root, hidden_paths: &HiddenPaths| {
             let user = user.map(|spec| resolve_in_root(root, &User { spec, ..User::default() })).transpose();
             let user = user.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.message))?;
             let owner = user.map(|user| (user.uid, user.gid));
-            unpack::unpack_to_container(root, path, placement, owner, tmpfs_guard, archive)
+            unpack::unpack_to_container(root, path, placement, owner, hidden_paths, archive)
         };
         let record = self.with_container_root(name_or_id, path, FileScope::All, copy_into_root)?;
         self.journal().record_container_event(&record, "extract-to-dir", &[]);
@@ -142,7 +142,7 @@ impl Runtime {
     /// # Errors
     /// [`Error::NoSuchContainer`]; a file cannot be read, or the archive cannot be written.
     pub fn export(&self, name_or_id: &str, archive: &mut (dyn Write + Send)) -> Result<()> {
-        let record = self.with_container_root(name_or_id, "/", FileScope::Own, |root, _| {
+        let record = self.with_container_root(name_or_id, "/", FileScope::Rootfs, |root, _| {
             pack::pack_directory_contents(root, archive)
         })?;
         self.journal().record_container_event(&record, "export", &[]);
@@ -245,7 +245,7 @@ impl Runtime {
         name_or_id: &str,
         path: &str,
         file_scope: FileScope,
-        work: impl FnOnce(&Root, &TmpfsGuard) -> io::Result<()> + Send,
+        work: impl FnOnce(&Root, &HiddenPaths) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
         let to_copy_error = |source: io::Error| match source.kind() {
@@ -253,7 +253,7 @@ impl Runtime {
             _ => Error::Copy { path: path.to_owned(), source },
         };
         if let Some(init_process) = state.init.filter(|_| state.status.is_active()) {
-            let work = |root: &Root| work(root, &TmpfsGuard::default());
+            let work = |root: &Root| work(root, &HiddenPaths::default());
             // The PID may have been reused by the time a `/proc` entry is opened.
             let not_running_error = || Error::NotRunning(record.id.clone());
             let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init_process.pid));
@@ -272,7 +272,7 @@ impl Runtime {
                     };
                     copy_result.map_err(to_copy_error)?;
                 }
-                FileScope::Own => {
+                FileScope::Rootfs => {
                     let mounts = proc_path("ns/mnt").and_then(|path| File::open(path).ok());
                     let mounts = mounts.filter(|_| init_process.is_alive()).ok_or_else(not_running_error)?;
                     let work = || open_rootfs_without_submounts(&mounts, id_mapping).and_then(|root| work(&root));
@@ -285,16 +285,18 @@ impl Runtime {
         let container_id = record.id.clone();
         self.with_stopped_container(&container_id, || {
             let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
-            let mounts = match file_scope {
-                FileScope::All => self.build_kernel_mounts(&record)?,
-                FileScope::Own => Vec::new(),
+            let (mounts, etc_files) = match file_scope {
+                FileScope::All => (self.build_kernel_mounts(&record)?, self.etc_file_bind_mounts(&record, None)),
+                FileScope::Rootfs => (Vec::new(), Vec::new()),
             };
             in_private_mount_namespace(&container_id, || {
-                if file_scope == FileScope::All {
-                    self.mount_volumes_for_thread(&record)?;
-                }
-                let root = mount_stopped_container_files(&rootfs, &mounts)?;
-                work(&root, &TmpfsGuard::for_stopped_container(&root, &mounts)).map_err(to_copy_error)
+                let memory_volumes = match file_scope {
+                    FileScope::All => self.mount_volumes_for_thread(&record)?,
+                    FileScope::Rootfs => Vec::new(),
+                };
+                let root = mount_stopped_container_files(&rootfs, &mounts, &etc_files)?;
+                let hidden_paths = HiddenPaths::for_stopped_container(&root, &mounts, &memory_volumes);
+                work(&root, &hidden_paths).map_err(to_copy_error)
             })
         })?;
         Ok(record)
@@ -307,7 +309,7 @@ enum FileScope {
     /// All files that the container sees, including mounts.
     All,
     /// Only the container's root file system (its image layers and writable layer), without volumes or other mounts.
-    Own,
+    Rootfs,
 }
 
 /// Runs a closure on a thread with its own mount namespace and working directory, which end with it.

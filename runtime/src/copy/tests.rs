@@ -53,7 +53,7 @@ fn packed(fixture: &TestDirectory, path: &str, follow: bool) -> Vec<u8> {
 }
 
 fn put(fixture: &TestDirectory, path: &str, archive: &[u8]) -> io::Result<()> {
-    unpack::unpack_to_container(&fixture.root(), path, Placement::Onto, None, &TmpfsGuard::default(), &mut &*archive)
+    unpack::unpack_to_container(&fixture.root(), path, Placement::Onto, None, &HiddenPaths::default(), &mut &*archive)
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn cp_assigns_requested_owner_and_keeps_mode() {
         "/",
         Placement::Within,
         Some((7, 8)),
-        &TmpfsGuard::default(),
+        &HiddenPaths::default(),
         &mut archive.as_slice(),
     )
     .unwrap();
@@ -191,7 +191,7 @@ fn cp_overwrites_directory_with_file_and_vice_versa_when_allowed() {
             "/",
             Placement::InPlaceOf,
             None,
-            &TmpfsGuard::default(),
+            &HiddenPaths::default(),
             &mut &*archive,
         )
         .unwrap();
@@ -296,7 +296,7 @@ fn cp_does_not_replace_a_container_mount_point() {
     let archive = packed(&from, "/a/run", false);
     let root = Root::open(Path::new(&container_root)).unwrap();
     let refused =
-        unpack::unpack_to_container(&root, "/", Placement::Onto, None, &TmpfsGuard::default(), &mut &*archive)
+        unpack::unpack_to_container(&root, "/", Placement::Onto, None, &HiddenPaths::default(), &mut &*archive)
             .unwrap_err();
     assert!(refused.to_string().contains("device or resource busy"), "{refused}");
     assert_eq!(fs::read_to_string(format!("{container_root}run")).unwrap(), "mounted");
@@ -313,7 +313,7 @@ fn cp_rejects_trees_deeper_than_256_levels() {
     let refused = pack::pack_path(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
     let refused =
-        unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &TmpfsGuard::default(), &mut &*deep())
+        unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &HiddenPaths::default(), &mut &*deep())
             .unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
 }

@@ -18,8 +18,8 @@ use skep_common::files::open_unless_mounted;
 use skep_common::names::random_id;
 use skep_image::archive::{Archive, Entry, Kind, Options};
 
+use super::hidden_paths::HiddenPaths;
 use super::pack::CAPABILITY;
-use super::tmpfs_guard::TmpfsGuard;
 use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 
@@ -57,11 +57,11 @@ pub(super) fn unpack_to_container(
     path: &str,
     placement: Placement,
     owner: Option<(u32, u32)>,
-    tmpfs_guard: &TmpfsGuard,
+    hidden_paths: &HiddenPaths,
     archive: &mut dyn Read,
 ) -> io::Result<()> {
     let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Fixed(user, group));
-    unpack_archive(root, path, placement, archive, owners, tmpfs_guard, |target| {
+    unpack_archive(root, path, placement, archive, owners, hidden_paths, |target| {
         Ok((root.try_clone()?, target.directory.clone()))
     })
     .map(drop)
@@ -71,7 +71,7 @@ pub(super) fn unpack_to_container(
 /// the number of skipped devices.
 pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
-    unpack_archive(root, path, Placement::Onto, archive, owners, &TmpfsGuard::default(), |target| {
+    unpack_archive(root, path, Placement::Onto, archive, owners, &HiddenPaths::default(), |target| {
         let directory = root.resolve_path(&target.directory, Links::Follow, Missing::Fail)?;
         Ok((Root::from_fd(directory), "/".to_owned()))
     })
@@ -92,7 +92,7 @@ fn unpack_archive(
     placement: Placement,
     archive: &mut dyn Read,
     owners: Owners,
-    tmpfs_guard: &TmpfsGuard,
+    hidden_paths: &HiddenPaths,
     open_destination: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
     let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
@@ -108,7 +108,7 @@ fn unpack_archive(
         base: None,
         owners,
         may_replace_kind,
-        tmpfs_guard,
+        hidden_paths,
         parent: None,
         directory_mtimes: Vec::new(),
         skipped_devices: 0,
@@ -203,9 +203,9 @@ struct Unpacker<'a> {
     owners: Owners,
     /// Whether a directory may replace a non-directory and vice versa.
     may_replace_kind: bool,
-    tmpfs_guard: &'a TmpfsGuard,
+    hidden_paths: &'a HiddenPaths,
     /// The previous entry's parent directory, cached because the next entry often shares it: its path, its resolved path for
-    /// `tmpfs_guard`, and its descriptor.
+    /// `hidden_paths`, and its descriptor.
     parent: Option<(String, PathBuf, OwnedFd)>,
     /// Directory modification times, which are set last, after all entries are written.
     directory_mtimes: Vec<(String, (i64, u32))>,
@@ -268,9 +268,9 @@ impl Unpacker<'_> {
         let cached_parent = self.parent.take().filter(|(cached_path, ..)| *cached_path == parent_path);
         let (resolved_parent, parent_fd) = match cached_parent {
             Some((_, resolved_parent, parent_fd)) => (resolved_parent, Some(parent_fd)),
-            None => (self.tmpfs_guard.resolve_directory(&self.root, &parent_path), None),
+            None => (self.hidden_paths.resolve_directory(&self.root, &parent_path), None),
         };
-        self.tmpfs_guard.check(&resolved_parent.join(name), kind == Kind::Directory)?;
+        self.hidden_paths.check(&resolved_parent.join(name), kind == Kind::Directory)?;
         let create_parent = || self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory);
         let parent_fd = parent_fd.map_or_else(create_parent, Ok)?;
         self.create_entry_at(archive, entry, &parent_fd, name)?;

@@ -116,7 +116,7 @@ pub(crate) fn prepare_mount_tree(config: &KernelConfig) -> Result<PreparedMounts
 
 /// Mounts a stopped container's rootfs and its mounts. The calling thread must have its own mount namespace and working
 /// directory; the mounts end with the thread.
-pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -> Result<Root> {
+pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount], files: &[FileBind]) -> Result<Root> {
     mount_overlay(rootfs)?;
     let root = Root::open(&rootfs.merged).map_err(|source| file_error("open", &rootfs.merged, source))?;
     let mut mounts: Vec<&Mount> = mounts.iter().collect();
@@ -130,6 +130,14 @@ pub(crate) fn mount_stopped_container_files(rootfs: &Rootfs, mounts: &[Mount]) -
             }
             MountKind::Tmpfs { .. } => {}
         }
+    }
+    // The generated files exist only after the first start, and the container may have removed their mount points.
+    let has_mount_point = |file: &FileBind| {
+        let target = root.resolve_path(&file.target, Links::Follow, Missing::Fail);
+        target.is_ok_and(|target| fstat(&target).is_ok_and(|status| file_type_of(&status) == SFlag::S_IFREG))
+    };
+    for file in files.iter().filter(|file| file.source.exists() && has_mount_point(file)) {
+        bind_file(&root, file)?;
     }
     if rootfs.read_only {
         remount_with_flags(&rootfs.merged.display().to_string(), MsFlags::MS_RDONLY, false)?;

@@ -329,7 +329,7 @@ impl Runtime {
             domainname: config.domainname.clone().filter(|_| has_private_uts),
             namespaces,
             mounts: self.build_kernel_mounts(record)?,
-            files: self.etc_file_bind_mounts(record, joined_networks),
+            files: self.etc_file_bind_mounts(record, joined_networks.shared.as_ref().map(|shared| &*shared.files)),
             memory_files: config.memory_files.clone(),
             contents: Contents::default(),
             shm: self.prepare_dev_shm(record)?,
@@ -495,8 +495,13 @@ impl Runtime {
         Ok(Layers { base, names })
     }
 
-    /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence.
-    fn etc_file_bind_mounts(&self, record: &ContainerRecord, joined_networks: &JoinedNetworks) -> Vec<FileBind> {
+    /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence. `shared_files` are those of
+    /// another container whose network this one shares.
+    pub(crate) fn etc_file_bind_mounts(
+        &self,
+        record: &ContainerRecord,
+        shared_files: Option<&[FileBind]>,
+    ) -> Vec<FileBind> {
         let paths = self.container_paths(&record.id);
         let etc_files = [
             (paths.resolv_conf(), "/etc/resolv.conf"),
@@ -505,13 +510,12 @@ impl Runtime {
         ];
         let etc_files =
             etc_files.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
-        let generated_files =
-            joined_networks.shared.as_ref().map_or(etc_files.to_vec(), |shared_network| shared_network.files.clone());
+        let generated_files = shared_files.unwrap_or(&etc_files).iter().cloned();
         let is_overridden = |file: &FileBind| record.mounts.iter().any(|mount_point| mount_point.target == file.target);
         // Mount the generated `/etc` files read-only if this container's root file system is read-only, even if they are shared from
         // another container.
         let with_rootfs_access = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
-        generated_files.into_iter().filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
+        generated_files.filter(|file| !is_overridden(file)).map(with_rootfs_access).collect()
     }
 
     /// The container's namespaces, and the processes whose namespaces it joins.

@@ -46,16 +46,22 @@ impl Runtime {
         Ok(())
     }
 
-    /// Mounts a container's volumes for the calling thread only, whose mount namespace ends with it.
-    pub(crate) fn mount_volumes_for_thread(&self, record: &ContainerRecord) -> Result<()> {
+    /// Mounts a container's volumes for the calling thread only, whose mount namespace ends with it. Returns the container paths of the
+    /// volumes whose files end with it too, because they are in memory.
+    pub(crate) fn mount_volumes_for_thread<'a>(&self, record: &'a ContainerRecord) -> Result<Vec<&'a str>> {
         files::make_directory(&self.container_paths(&record.id).run)?;
         self.volumes().admit_container(record)?;
+        let mut memory_volumes = Vec::new();
         for (volume, mount_source) in self.volumes_with_own_mount(record)? {
             if !is_mount_point(&volume.mountpoint) {
                 mount_source.mount(&volume.mountpoint)?;
+                memory_volumes.extend(["tmpfs", "ramfs"].contains(&mount_source.kind.as_str()).then_some(volume.name));
             }
         }
-        Ok(())
+        let memory_mounts = record.mounts.iter().filter(
+            |mount_point| matches!(&mount_point.kind, MountType::Volume { name, .. } if memory_volumes.contains(name)),
+        );
+        Ok(memory_mounts.map(|mount_point| mount_point.target.as_str()).collect())
     }
 
     /// Unmounts a container's volumes unless another container uses them. Idempotent.

@@ -133,7 +133,7 @@ fn cp_into_submount_of_read_only_mount_is_rejected() {
 }
 
 #[test]
-fn cp_into_tmpfs_of_stopped_container_is_rejected() {
+fn cp_to_path_that_a_mount_will_hide_in_a_stopped_container_is_rejected() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     let host_dir = lab.directory().join("copies-to-tmpfs");
@@ -141,19 +141,24 @@ fn cp_into_tmpfs_of_stopped_container_is_rejected() {
     fs::write(host_dir.join("tree/scratch/deep/volume/file"), "content").unwrap();
     let (tree, file) = (format!("{}/tree/.", host_dir.display()), format!("{}/file", host_dir.display()));
     fs::write(&file, "content").unwrap();
-    let mounts = ["--tmpfs", "/scratch", "--tmpfs", "/tmp", "-v", "/scratch/deep/volume"];
+    let mounts = ["--tmpfs", "/scratch", "--tmpfs", "/tmp", "-v", "/scratch/deep/volume", "-v", "in-memory:/memory"];
+    node.skep(&["volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "in-memory"]).ok();
     node.skep(&[&["run", "-d", "--name", "with-tmpfs"], &mounts[..], &["busybox", "sleep", "1000"]].concat()).ok();
     node.skep(&["exec", "with-tmpfs", "ln", "-s", "/tmp", "/link"]).ok();
     node.skep(&["cp", &file, "with-tmpfs:/tmp"]).ok();
+    let hosts = node.skep(&["exec", "with-tmpfs", "cat", "/etc/hosts"]).ok();
     node.skep(&["kill", "with-tmpfs"]).ok();
     node.skep(&["wait", "with-tmpfs"]).ok();
 
-    for path in ["/tmp", "/link/file", "/scratch/deep"] {
-        node.skep(&["cp", &file, &format!("with-tmpfs:{path}")]).fails_saying(1, &["a tmpfs hides this path"]);
+    for path in ["/tmp", "/link/file", "/scratch/deep", "/memory", "/etc/hosts", "/dev/file"] {
+        node.skep(&["cp", &file, &format!("with-tmpfs:{path}")]).fails_saying(1, &["hides this path"]);
     }
+    node.skep(&["cp", "with-tmpfs:/etc/hosts", &file]).ok();
+    assert_eq!(fs::read_to_string(&file).unwrap().trim(), hosts);
     // A volume below the tmpfs keeps its files.
     node.skep(&["cp", &tree, "with-tmpfs:/"]).ok();
     node.skep(&["start", "with-tmpfs"]).ok();
     assert_eq!(node.skep(&["exec", "with-tmpfs", "cat", "/scratch/deep/volume/file"]).ok(), "content");
     node.skep(&["rm", "-f", "-v", "with-tmpfs"]).ok();
+    node.skep(&["volume", "rm", "in-memory"]).ok();
 }

@@ -1,4 +1,4 @@
-//! Keeps a copy out of the directories of a stopped container that a tmpfs will cover at its next start.
+//! Keeps a copy away from the paths of a stopped container that a mount will hide at its next start.
 
 use std::fs;
 use std::io;
@@ -7,18 +7,32 @@ use std::path::{Path, PathBuf};
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path};
 use crate::kernel::{Mount, MountKind};
 
+/// The mounts that every container gets, unless the user mounts something else there.
+const DEFAULT_MOUNTS: [&str; 9] =
+    ["/dev", "/dev/mqueue", "/dev/pts", "/dev/shm", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf", "/proc", "/sys"];
+
 /// The mount points that a stopped container will have. The default, for a running container or the host, allows every path.
 #[derive(Debug, Default)]
-pub(super) struct TmpfsGuard {
-    /// Each mount point's resolved path, and whether a tmpfs is mounted there. Of equal paths, the last one applies.
+pub(super) struct HiddenPaths {
+    /// Each mount point's resolved path, and whether the start replaces its content. Of equal paths, the last one applies.
     mount_points: Vec<(PathBuf, bool)>,
 }
 
-impl TmpfsGuard {
-    pub(super) fn for_stopped_container(root: &Root, mounts: &[Mount]) -> Self {
-        let mounts = mounts.iter().map(|mount| (mount.target.as_str(), matches!(mount.kind, MountKind::Tmpfs { .. })));
-        let mount_points = [("/dev/shm", true)].into_iter().chain(mounts);
-        Self { mount_points: mount_points.map(|(path, is_tmpfs)| (resolve(root, Path::new(path)), is_tmpfs)).collect() }
+impl HiddenPaths {
+    /// `memory_volumes` are the targets of those `mounts` that are volumes on a tmpfs that no running container keeps mounted.
+    pub(super) fn for_stopped_container(root: &Root, mounts: &[Mount], memory_volumes: &[&str]) -> Self {
+        let has_dev_mount = mounts.iter().any(|mount| Path::new(&mount.target) == Path::new("/dev"));
+        let default_mounts = DEFAULT_MOUNTS.into_iter().filter(|path| !(has_dev_mount && path.starts_with("/dev")));
+        let user_mounts = mounts.iter().map(|mount| {
+            let target = mount.target.as_str();
+            (target, matches!(mount.kind, MountKind::Tmpfs { .. }) || memory_volumes.contains(&target))
+        });
+        let mount_points = default_mounts.map(|path| (path, true)).chain(user_mounts);
+        Self {
+            mount_points: mount_points
+                .map(|(path, is_replaced)| (resolve(root, Path::new(path)), is_replaced))
+                .collect(),
+        }
     }
 
     /// Resolves a directory of the container for [`Self::check`]. The directory need not exist.
@@ -34,7 +48,8 @@ impl TmpfsGuard {
         match innermost_mount {
             Some((_, true)) if !(is_directory && leads_to_mount()) => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "a tmpfs hides this path when the container starts: use another path, or copy while the container runs",
+                "when the container starts, a tmpfs or a generated file hides this path: use another path, or write it \
+                 while the container runs",
             )),
             _ => Ok(()),
         }
