@@ -498,10 +498,12 @@ fn cp_keeps_file_that_archive_links_to_itself() {
 
 #[test]
 fn cp_rejects_invalid_entry_and_keeps_existing_file() {
-    use tar::EntryType::{Link, Regular, XHeader};
+    use tar::EntryType::{Link, Regular, Symlink, XHeader};
     for (archive, message) in [
         (hostile(&[("file", tar::EntryType::new(b'M'), "new")]), "is unknown"),
         (hostile(&[("file", Link, "missing")]), "does not exist"),
+        // symlink(2) rejects an empty target.
+        (hostile(&[("file", Symlink, "")]), "No such file"),
         // chown(2) ignores this ID, which would leave a setuid file to root.
         (hostile(&[("pax", XHeader, "18 uid=4294967295\n"), ("file", Regular, "new")]), "out of range"),
         ([vec![0; 512], hostile(&[("file", Regular, "new")])].concat(), "zero block"),

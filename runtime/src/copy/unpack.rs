@@ -296,41 +296,38 @@ impl Unpacker<'_> {
             Owners::Fixed(user, group) => Some(self.host_owner((user, group))?),
             Owners::Caller => None,
         };
-        let merges_directory = !matches!(kind, Kind::File | Kind::HardLink)
-            && remove_conflicting_entry(
-                parent,
-                &entry_name,
-                existing_stat.as_ref(),
-                kind == Kind::Directory,
-                self.may_replace_kind,
-            )?;
-        let owner_only_mode = Mode::S_IRUSR | Mode::S_IWUSR;
-        let mknod = |kind, device| mknodat(parent, entry_name.as_c_str(), kind, owner_only_mode, device);
-        match kind {
-            Kind::Directory if merges_directory => {}
-            Kind::Directory => mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?,
-            Kind::File => {
-                return create_regular_file(
-                    parent,
-                    &entry_name,
-                    existing_stat.as_ref(),
-                    self.may_replace_kind,
-                    |file| {
-                        write_content(archive, entry, file)?;
-                        Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))
-                    },
-                );
+        let apply_attributes = |name: &CStr| {
+            Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.to_bytes()))
+        };
+        if kind == Kind::Directory {
+            if !remove_conflicting_entry(parent, &entry_name, existing_stat.as_ref(), true, self.may_replace_kind)? {
+                mkdirat(parent, entry_name.as_c_str(), Mode::S_IRWXU)?;
             }
-            Kind::Symlink => symlinkat(entry.link.as_slice(), parent, entry_name.as_c_str())?,
-            Kind::HardLink => {
-                return self.create_hard_link(&entry.link, parent, &entry_name, existing_stat.as_ref());
-            }
-            Kind::Fifo => mknod(SFlag::S_IFIFO, 0)?,
-            Kind::CharacterDevice => mknod(SFlag::S_IFCHR, entry.device_number()?)?,
-            Kind::BlockDevice => mknod(SFlag::S_IFBLK, entry.device_number()?)?,
-            Kind::Unknown(flag) => return Err(entry.unknown_type_error(flag).into()),
+            return apply_attributes(&entry_name);
         }
-        Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.as_bytes()))
+        if kind == Kind::HardLink {
+            return self.create_hard_link(&entry.link, parent, &entry_name, existing_stat.as_ref());
+        }
+        let mode = Mode::S_IRUSR | Mode::S_IWUSR;
+        create_or_replace(parent, &entry_name, existing_stat.as_ref(), self.may_replace_kind, |name| {
+            match kind {
+                Kind::File => {
+                    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                    let file = File::from(openat(parent, name, flags, mode)?);
+                    write_content(archive, entry, &file)?;
+                    Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))?;
+                    // A program cannot be executed while it is open for writing, and NFS reports write errors on close.
+                    return Ok(nix::unistd::close(file)?);
+                }
+                Kind::Symlink => symlinkat(entry.link.as_slice(), parent, name)?,
+                Kind::Fifo => mknodat(parent, name, SFlag::S_IFIFO, mode, 0)?,
+                Kind::CharacterDevice => mknodat(parent, name, SFlag::S_IFCHR, mode, entry.device_number()?)?,
+                Kind::BlockDevice => mknodat(parent, name, SFlag::S_IFBLK, mode, entry.device_number()?)?,
+                // Unknown types were rejected earlier, and the other two are handled above.
+                Kind::Unknown(_) | Kind::Directory | Kind::HardLink => return Err(Errno::EINVAL.into()),
+            }
+            apply_attributes(name)
+        })
     }
 
     /// Sets the owner, mode and times, and a regular file's capabilities.
@@ -356,7 +353,7 @@ impl Unpacker<'_> {
         host_ids.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
     }
 
-    /// Creates a hard link to a previously unpacked file. It replaces `existing_stat` only once that file has been found.
+    /// Creates a hard link to a previously unpacked file.
     fn create_hard_link(
         &self,
         source: &[u8],
@@ -379,8 +376,9 @@ impl Unpacker<'_> {
         {
             return Ok(());
         }
-        remove_conflicting_entry(parent, entry_name, existing_stat, false, self.may_replace_kind)?;
-        Ok(linkat(&directory, name.as_c_str(), parent, entry_name.as_c_str(), AtFlags::empty())?)
+        create_or_replace(parent, entry_name, existing_stat, self.may_replace_kind, |new_name| {
+            Ok(linkat(&directory, name.as_c_str(), parent, new_name, AtFlags::empty())?)
+        })
     }
 
     /// Sets the times of the unpacked directories that have not been replaced since. Returns the number of skipped devices.
@@ -395,22 +393,23 @@ impl Unpacker<'_> {
     }
 }
 
-/// Creates a file and fills it with `write_contents`. The file replaces `existing_stat` only once it is complete, and is removed after a
-/// failure.
-fn create_regular_file(
+/// Creates anything but a directory, by calling `create` with the name to use. The new file replaces an existing one only once it is
+/// complete, and is removed after a failure.
+fn create_or_replace(
     parent: &OwnedFd,
     name: &CString,
     existing_stat: Option<&FileStat>,
     may_replace_directory: bool,
-    write_contents: impl FnOnce(&File) -> io::Result<()>,
+    create: impl FnOnce(&CStr) -> io::Result<()>,
 ) -> io::Result<()> {
     let temporary_name = existing_stat.map(|_| CString::new(format!(".skep-cp-{:.12}", random_id()))).transpose()?;
     let new_name: &CStr = temporary_name.as_ref().unwrap_or(name);
-    let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let file = File::from(openat(parent, new_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?);
-    let result = write_contents(&file).and_then(|()| {
-        // A program cannot be executed while it is open for writing, and NFS reports write errors on close.
-        nix::unistd::close(file)?;
+    let create_result = create(new_name);
+    // Another process has just created a file of that name, which must not be removed.
+    if create_result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AlreadyExists) {
+        return create_result;
+    }
+    let result = create_result.and_then(|()| {
         let Some(existing_stat) = existing_stat else { return Ok(()) };
         if file_type_of(existing_stat) == SFlag::S_IFDIR {
             remove_conflicting_entry(parent, name, Some(existing_stat), false, may_replace_directory)?;
