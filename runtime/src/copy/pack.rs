@@ -261,8 +261,8 @@ impl<'a> Packer<'a> {
         let size = u64::try_from(status.st_size).unwrap_or(0);
         let mut header = tar_header_from_stat(&status, EntryType::Regular, self.ids);
         header.set_size(size);
-        // The file may have grown or shrunk since the stat; truncate or pad it to the size in the header.
-        self.archive.append_data(&mut header, name, file.take(size).chain(io::repeat(0)).take(size))
+        // The header has the size, so data that is appended meanwhile is left out, and a file that shrinks is an error.
+        self.archive.append_data(&mut header, name, file.take(size).chain(TruncationError).take(size))
     }
 
     fn append_device_or_fifo(&mut self, status: &FileStat, name: &Path) -> io::Result<()> {
@@ -286,6 +286,17 @@ impl<'a> Packer<'a> {
         }
         append_pax_header(&mut self.archive, name, None)?;
         self.archive.append_data(&mut header, name, io::empty())
+    }
+}
+
+/// A reader that always fails. It is reached when a file ends before the size in its tar header.
+struct TruncationError;
+
+impl Read for TruncationError {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(io::Error::other(
+            "the file was truncated while it was read: try again, or pause the program that writes it",
+        ))
     }
 }
 

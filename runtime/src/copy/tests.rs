@@ -623,3 +623,22 @@ fn container_export_is_padded_to_whole_tar_records() {
     pack::pack_directory_contents(&source().root(), &mut archive).unwrap();
     assert_eq!(archive.len() % 10_240, 0);
 }
+
+#[test]
+fn cp_fails_if_a_file_is_truncated_while_it_is_read() {
+    struct TruncatingWriter(File);
+    impl Write for TruncatingWriter {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.set_len(0).map(|()| bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+    let from = TestDirectory::new();
+    let log = File::create(from.path("log")).unwrap();
+    log.set_len(4 * CHUNK_BYTES as u64).unwrap();
+    let error = pack::pack_path(&from.root(), "/log", false, &mut TruncatingWriter(log)).unwrap_err();
+    assert!(error.to_string().contains("was truncated"), "{error}");
+}
