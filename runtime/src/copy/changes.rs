@@ -191,8 +191,9 @@ fn has_same_metadata(old_stat: &FileStat, new_stat: &FileStat) -> bool {
         && (old_stat.st_mtime_nsec == new_stat.st_mtime_nsec
             || old_stat.st_mtime_nsec == 0
             || new_stat.st_mtime_nsec == 0);
-    common_fields(old_stat) == common_fields(new_stat)
-        && (file_type_of(new_stat) == SFlag::S_IFDIR || (is_same_time && old_stat.st_size == new_stat.st_size))
+    // A copy-up breaks hard links, so the container has created every link in the writable layer. A new layer needs all their names.
+    let is_same_file = is_same_time && old_stat.st_size == new_stat.st_size && new_stat.st_nlink <= 1;
+    common_fields(old_stat) == common_fields(new_stat) && (file_type_of(new_stat) == SFlag::S_IFDIR || is_same_file)
 }
 
 /// Whether two files of the same type have equal content. Timestamps cannot tell: layers have whole seconds, and a

@@ -642,3 +642,17 @@ fn cp_fails_if_a_file_is_truncated_while_it_is_read() {
     let error = pack::pack_path(&from.root(), "/log", false, &mut TruncatingWriter(log)).unwrap_err();
     assert!(error.to_string().contains("was truncated"), "{error}");
 }
+
+#[test]
+fn commit_keeps_a_new_hard_link_to_an_unchanged_file() {
+    let fixture = TestDirectory::new();
+    for layer in ["image", "upper"] {
+        fs::create_dir(fixture.path(layer)).unwrap();
+        File::create(fixture.path(layer).join("old")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    }
+    fs::hard_link(fixture.path("upper/old"), fixture.path("upper/new")).unwrap();
+    let (mut layer, to) = (Vec::new(), TestDirectory::new());
+    pack::pack_changes(&fixture.path("upper"), &fixture.path("image"), &mut layer).unwrap();
+    put(&to, "/", &layer).unwrap();
+    assert_eq!(fs::metadata(to.path("new")).unwrap().nlink(), 2);
+}
