@@ -50,11 +50,15 @@ fn image_save_and_load_errors_match_docker_messages() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
     node.skep(&["pull", "-q", "busybox"]).ok();
+    let output_file = format!("{}/unsaved.tar", lab.directory().display());
     for (args, expected) in [
         (vec!["save", "nobody"], "No such image: nobody:latest"),
         (vec!["save", "-o", "/nowhere/x", "busybox"], "invalid output path: directory \"/nowhere\" does not exist"),
         (vec!["save", "-o", "/dev/null", "busybox"], "got a device"),
-        (vec!["save", "--platform", "linux/arm64", "-o", "/tmp/x", "busybox"], "does not match the specified platform"),
+        (
+            vec!["save", "--platform", "linux/arm64", "-o", &output_file, "busybox"],
+            "does not match the specified platform",
+        ),
         (vec!["rmi", "--platform", "linux/arm64", "busybox"], "does not match the specified platform"),
         (vec!["image", "inspect", "--platform", "linux/arm64", "busybox"], "does not match the specified platform"),
         (vec!["load", "-i", "/nowhere/x"], "open /nowhere/x: No such file or directory"),
