@@ -16,7 +16,8 @@ use nix::sys::stat::{FileStat, SFlag, fstatat};
 use skep_common::overlay;
 use xattr::FileExt;
 
-use super::pack::{CAPABILITY, open_directory, open_file, sorted_directory_names};
+use super::capability::CAPABILITY;
+use super::pack::{open_directory, open_file, sorted_directory_names};
 use super::{LEVELS_MAX, nesting_too_deep_error};
 use crate::kernel::walk::file_type_of;
 

@@ -7,10 +7,11 @@
 //! **A container's contents cannot affect paths outside it.** Its files are opened by descriptor below its root, its
 //! symlinks resolve inside it, and an archive from it cannot escape the destination directory.
 
+mod capability;
 mod changes;
-mod hidden_paths;
 mod pack;
 mod status;
+mod stopped_mounts;
 mod unpack;
 
 use std::fs::File;
@@ -26,13 +27,14 @@ use crate::kernel::filesystem::unshare_mounts;
 use crate::kernel::user::resolve_in_root;
 use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 use crate::kernel::{KernelError, Rootfs, User, mount_stopped_container_files, open_rootfs_without_submounts};
+use crate::lifecycle::create::ensure_bind_sources;
 use crate::records::config::ContainerRecord;
 use crate::records::state::Status;
 use crate::runtime::Runtime;
 
 pub use changes::{Change, ChangeKind};
-use hidden_paths::HiddenPaths;
 pub use status::PathStatus;
+use stopped_mounts::StoppedMounts;
 pub use unpack::Placement;
 
 /// The maximum directory depth to copy. Real trees are far shallower; an endless one would exhaust the agent's
@@ -113,11 +115,11 @@ impl Runtime {
             Owner::OfArchive => None,
             Owner::User => Some(self.record(name_or_id)?.0.resolved.user).filter(|user| !user.is_empty()),
         };
-        let copy_into_root = |root: &Root, hidden_paths: &HiddenPaths| {
+        let copy_into_root = |root: &Root, stopped_mounts: &StoppedMounts| {
             let user = user.map(|spec| resolve_in_root(root, &User { spec, ..User::default() })).transpose();
             let user = user.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.message))?;
             let owner = user.map(|user| (user.uid, user.gid));
-            unpack::unpack_to_container(root, path, placement, owner, hidden_paths, archive)
+            unpack::unpack_to_container(root, path, placement, owner, stopped_mounts, archive)
         };
         let record = self.with_container_root(name_or_id, path, FileScope::All, copy_into_root)?;
         self.journal().record_container_event(&record, "extract-to-dir", &[]);
@@ -245,7 +247,7 @@ impl Runtime {
         name_or_id: &str,
         path: &str,
         file_scope: FileScope,
-        work: impl FnOnce(&Root, &HiddenPaths) -> io::Result<()> + Send,
+        work: impl FnOnce(&Root, &StoppedMounts) -> io::Result<()> + Send,
     ) -> Result<ContainerRecord> {
         let (record, state) = self.record(name_or_id)?;
         let to_copy_error = |source: io::Error| match source.kind() {
@@ -253,7 +255,7 @@ impl Runtime {
             _ => Error::Copy { path: path.to_owned(), source },
         };
         if let Some(init_process) = state.init.filter(|_| state.status.is_active()) {
-            let work = |root: &Root| work(root, &HiddenPaths::default());
+            let work = |root: &Root| work(root, &StoppedMounts::default());
             // The PID may have been reused by the time a `/proc` entry is opened.
             let not_running_error = || Error::NotRunning(record.id.clone());
             let proc_path = |name: &str| Some(format!("/proc/{}/{name}", init_process.pid));
@@ -286,7 +288,12 @@ impl Runtime {
         self.with_stopped_container(&container_id, || {
             let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
             let (mounts, etc_files) = match file_scope {
-                FileScope::All => (self.build_kernel_mounts(&record)?, self.etc_file_bind_mounts(&record, None)),
+                FileScope::All => {
+                    ensure_bind_sources(self.roots(), &record.mounts)?;
+                    let mut mounts = self.build_kernel_mounts(&record)?;
+                    self.disable_idmap_for_host_volumes(&record, &mut mounts)?;
+                    (mounts, self.etc_file_bind_mounts(&record, None))
+                }
                 FileScope::Rootfs => (Vec::new(), Vec::new()),
             };
             in_private_mount_namespace(&container_id, || {
@@ -295,8 +302,8 @@ impl Runtime {
                     FileScope::Rootfs => Vec::new(),
                 };
                 let root = mount_stopped_container_files(&rootfs, &mounts, &etc_files)?;
-                let hidden_paths = HiddenPaths::for_stopped_container(&root, &mounts, &memory_volumes);
-                work(&root, &hidden_paths).map_err(to_copy_error)
+                let stopped_mounts = StoppedMounts::new(&root, &mounts, &memory_volumes, record.resolved.own_ids);
+                work(&root, &stopped_mounts).map_err(to_copy_error)
             })
         })?;
         Ok(record)

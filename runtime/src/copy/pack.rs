@@ -18,13 +18,12 @@ use skep_image::archive::RecordWriter;
 use tar::{Builder, EntryType, Header};
 use xattr::FileExt;
 
+use super::capability::{self, CAPABILITY};
 use super::changes::{Change, ChangeKind, diff_upper_against_image};
 use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
 use crate::kernel::OwnIds;
 use crate::kernel::walk::{Links, Missing, Root, descriptor_path, file_type_of};
 
-/// The extended attribute that holds file capabilities.
-pub(super) const CAPABILITY: &str = "security.capability";
 /// In a layer, an entry named `.wh.NAME` deletes the file `NAME` of the layers below.
 const WHITEOUT_PREFIX: &str = ".wh.";
 
@@ -257,7 +256,9 @@ impl<'a> Packer<'a> {
         if file_type_of(&status) != SFlag::S_IFREG || self.append_if_hard_link(&status, name)? {
             return Ok(());
         }
-        append_pax_header(&mut self.archive, name, file.get_xattr(CAPABILITY).unwrap_or_default().as_deref())?;
+        let capability = file.get_xattr(CAPABILITY).unwrap_or_default();
+        let capability = capability.map(|value| capability::for_archive(value, self.ids));
+        append_pax_header(&mut self.archive, name, capability.as_deref())?;
         let size = u64::try_from(status.st_size).unwrap_or(0);
         let mut header = tar_header_from_stat(&status, EntryType::Regular, self.ids);
         header.set_size(size);

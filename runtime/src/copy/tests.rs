@@ -53,7 +53,7 @@ fn packed(fixture: &TestDirectory, path: &str, follow: bool) -> Vec<u8> {
 }
 
 fn put(fixture: &TestDirectory, path: &str, archive: &[u8]) -> io::Result<()> {
-    unpack::unpack_to_container(&fixture.root(), path, Placement::Onto, None, &HiddenPaths::default(), &mut &*archive)
+    unpack::unpack_to_container(&fixture.root(), path, Placement::Onto, None, &StoppedMounts::default(), &mut &*archive)
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn cp_assigns_requested_owner_and_keeps_mode() {
         "/",
         Placement::Within,
         Some((7, 8)),
-        &HiddenPaths::default(),
+        &StoppedMounts::default(),
         &mut archive.as_slice(),
     )
     .unwrap();
@@ -191,7 +191,7 @@ fn cp_overwrites_directory_with_file_and_vice_versa_when_allowed() {
             "/",
             Placement::InPlaceOf,
             None,
-            &HiddenPaths::default(),
+            &StoppedMounts::default(),
             &mut &*archive,
         )
         .unwrap();
@@ -296,7 +296,7 @@ fn cp_does_not_replace_a_container_mount_point() {
     let archive = packed(&from, "/a/run", false);
     let root = Root::open(Path::new(&container_root)).unwrap();
     let refused =
-        unpack::unpack_to_container(&root, "/", Placement::Onto, None, &HiddenPaths::default(), &mut &*archive)
+        unpack::unpack_to_container(&root, "/", Placement::Onto, None, &StoppedMounts::default(), &mut &*archive)
             .unwrap_err();
     assert!(refused.to_string().contains("device or resource busy"), "{refused}");
     assert_eq!(fs::read_to_string(format!("{container_root}run")).unwrap(), "mounted");
@@ -312,9 +312,15 @@ fn cp_rejects_trees_deeper_than_256_levels() {
     put(&TestDirectory::new(), "/", &archive).unwrap();
     let refused = pack::pack_path(&from.root(), "/d", false, &mut io::sink()).unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
-    let refused =
-        unpack::unpack_to_container(&from.root(), "/", Placement::Within, None, &HiddenPaths::default(), &mut &*deep())
-            .unwrap_err();
+    let refused = unpack::unpack_to_container(
+        &from.root(),
+        "/",
+        Placement::Within,
+        None,
+        &StoppedMounts::default(),
+        &mut &*deep(),
+    )
+    .unwrap_err();
     assert!(refused.to_string().contains("more than 256 levels"), "{refused}");
 }
 
@@ -466,10 +472,10 @@ fn fifos_long_names_and_capabilities_with_a_newline_byte_are_copied() {
     let capability = b"\x01\0\0\x02\0\x0a\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
     nix::unistd::mkfifo(&from.path("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     fs::write(from.path(&long), "").unwrap();
-    xattr::set(from.path(&long), pack::CAPABILITY, capability).unwrap();
+    xattr::set(from.path(&long), capability::CAPABILITY, capability).unwrap();
     put(&to, "/", &packed(&from, "/.", false)).unwrap();
     assert!(fs::metadata(to.path("fifo")).unwrap().file_type().is_fifo());
-    assert_eq!(xattr::get(to.path(&long), pack::CAPABILITY).unwrap().unwrap(), capability);
+    assert_eq!(xattr::get(to.path(&long), capability::CAPABILITY).unwrap().unwrap(), capability);
 }
 
 #[test]

@@ -18,9 +18,10 @@ use skep_common::files::open_unless_mounted;
 use skep_common::names::random_id;
 use skep_image::archive::{Archive, Entry, Kind, Options};
 
-use super::hidden_paths::HiddenPaths;
-use super::pack::CAPABILITY;
+use super::capability::{self, CAPABILITY};
+use super::stopped_mounts::StoppedMounts;
 use super::{CHUNK_BYTES, LEVELS_MAX, SplitPath, nesting_too_deep_error, with_path_context};
+use crate::kernel::OwnIds;
 use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 
 /// The maximum number of symbolic links followed to a destination.
@@ -57,11 +58,11 @@ pub(super) fn unpack_to_container(
     path: &str,
     placement: Placement,
     owner: Option<(u32, u32)>,
-    hidden_paths: &HiddenPaths,
+    stopped_mounts: &StoppedMounts,
     archive: &mut dyn Read,
 ) -> io::Result<()> {
     let owners = owner.map_or(Owners::OfArchive, |(user, group)| Owners::Fixed(user, group));
-    unpack_archive(root, path, placement, archive, owners, hidden_paths, |target| {
+    unpack_archive(root, path, placement, archive, owners, stopped_mounts, |target| {
         Ok((root.try_clone()?, target.directory.clone()))
     })
     .map(drop)
@@ -71,7 +72,7 @@ pub(super) fn unpack_to_container(
 /// the number of skipped devices.
 pub(super) fn unpack_to_host(root: &Root, path: &str, keep_owners: bool, archive: &mut dyn Read) -> io::Result<usize> {
     let owners = if keep_owners { Owners::OfArchive } else { Owners::Caller };
-    unpack_archive(root, path, Placement::Onto, archive, owners, &HiddenPaths::default(), |target| {
+    unpack_archive(root, path, Placement::Onto, archive, owners, &StoppedMounts::default(), |target| {
         let directory = root.resolve_path(&target.directory, Links::Follow, Missing::Fail)?;
         Ok((Root::from_fd(directory), "/".to_owned()))
     })
@@ -92,7 +93,7 @@ fn unpack_archive(
     placement: Placement,
     archive: &mut dyn Read,
     owners: Owners,
-    hidden_paths: &HiddenPaths,
+    stopped_mounts: &StoppedMounts,
     open_destination: impl FnOnce(&Target) -> io::Result<(Root, String)>,
 ) -> io::Result<usize> {
     let mut archive = Archive::new(BufReader::with_capacity(CHUNK_BYTES, archive), Options::FILES);
@@ -108,7 +109,7 @@ fn unpack_archive(
         base: None,
         owners,
         may_replace_kind,
-        hidden_paths,
+        stopped_mounts,
         parent: None,
         directory_mtimes: Vec::new(),
         skipped_devices: 0,
@@ -203,9 +204,9 @@ struct Unpacker<'a> {
     owners: Owners,
     /// Whether a directory may replace a non-directory and vice versa.
     may_replace_kind: bool,
-    hidden_paths: &'a HiddenPaths,
+    stopped_mounts: &'a StoppedMounts,
     /// The previous entry's parent directory, cached because the next entry often shares it: its path, its resolved path for
-    /// `hidden_paths`, and its descriptor.
+    /// `stopped_mounts`, and its descriptor.
     parent: Option<(String, PathBuf, OwnedFd)>,
     /// Directory modification times, which are set last, after all entries are written.
     directory_mtimes: Vec<(String, (i64, u32))>,
@@ -268,12 +269,12 @@ impl Unpacker<'_> {
         let cached_parent = self.parent.take().filter(|(cached_path, ..)| *cached_path == parent_path);
         let (resolved_parent, parent_fd) = match cached_parent {
             Some((_, resolved_parent, parent_fd)) => (resolved_parent, Some(parent_fd)),
-            None => (self.hidden_paths.resolve_directory(&self.root, &parent_path), None),
+            None => (self.stopped_mounts.resolve_directory(&self.root, &parent_path), None),
         };
-        self.hidden_paths.check(&resolved_parent.join(name), kind == Kind::Directory)?;
+        let mount_id_range = self.stopped_mounts.check(&resolved_parent.join(name), kind == Kind::Directory)?;
         let create_parent = || self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory);
         let parent_fd = parent_fd.map_or_else(create_parent, Ok)?;
-        self.create_entry_at(archive, entry, &parent_fd, name)?;
+        self.create_entry_at(archive, entry, &parent_fd, name, self.root.ids.or(mount_id_range))?;
         if kind == Kind::Directory {
             self.directory_mtimes.push((path.to_owned(), entry.mtime));
         }
@@ -281,23 +282,25 @@ impl Unpacker<'_> {
         Ok(())
     }
 
+    /// With `id_range`, the entry's owner and capabilities are mapped to the host's IDs.
     fn create_entry_at(
         &self,
         archive: &mut Archive<impl BufRead>,
         entry: &Entry,
         parent: &OwnedFd,
         name: &str,
+        id_range: Option<OwnIds>,
     ) -> io::Result<()> {
         let kind = entry.kind;
         let entry_name = CString::new(name)?;
         let existing_stat = fstatat(parent, entry_name.as_c_str(), AtFlags::AT_SYMLINK_NOFOLLOW).ok();
         let owner = match self.owners {
-            Owners::OfArchive => Some(self.host_owner(entry.owner()?)?),
-            Owners::Fixed(user, group) => Some(self.host_owner((user, group))?),
+            Owners::OfArchive => Some(Self::host_owner(entry.owner()?, id_range)?),
+            Owners::Fixed(user, group) => Some(Self::host_owner((user, group), id_range)?),
             Owners::Caller => None,
         };
         let apply_attributes = |name: &CStr| {
-            Self::apply_attributes(entry, owner, attributes::Target::Entry(parent.as_fd(), name.to_bytes()))
+            Self::apply_attributes(entry, owner, id_range, attributes::Target::Entry(parent.as_fd(), name.to_bytes()))
         };
         if kind == Kind::Directory {
             if !remove_conflicting_entry(parent, &entry_name, existing_stat.as_ref(), true, self.may_replace_kind)? {
@@ -315,7 +318,7 @@ impl Unpacker<'_> {
                     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                     let file = File::from(openat(parent, name, flags, mode)?);
                     write_content(archive, entry, &file)?;
-                    Self::apply_attributes(entry, owner, attributes::Target::Open(file.as_fd()))?;
+                    Self::apply_attributes(entry, owner, id_range, attributes::Target::Open(file.as_fd()))?;
                     // A program cannot be executed while it is open for writing, and NFS reports write errors on close.
                     return Ok(nix::unistd::close(file)?);
                 }
@@ -331,14 +334,20 @@ impl Unpacker<'_> {
     }
 
     /// Sets the owner, mode and times, and a regular file's capabilities.
-    fn apply_attributes(entry: &Entry, owner: Option<(u32, u32)>, target: attributes::Target<'_>) -> io::Result<()> {
+    fn apply_attributes(
+        entry: &Entry,
+        owner: Option<(u32, u32)>,
+        id_range: Option<OwnIds>,
+        target: attributes::Target<'_>,
+    ) -> io::Result<()> {
         // Drop setuid and setgid, so that a program does not run as the user who copied it.
         let mode_mask = if owner.is_some() { 0o7777 } else { 0o1777 };
         let keeps_capabilities = owner.is_some() && entry.kind == Kind::File;
-        let xattrs = entry.xattrs.iter().filter(|(name, _)| keeps_capabilities && name == CAPABILITY.as_bytes());
+        let capability = entry.xattrs.iter().rfind(|(name, _)| keeps_capabilities && name == CAPABILITY.as_bytes());
+        let capability = capability.map(|(_, value)| capability::for_host(value.clone(), id_range));
         let attribute_changes = Changes {
             owner,
-            xattrs: xattrs.map(|(name, value)| (name.as_slice(), Some(value.as_slice()))).collect(),
+            xattrs: capability.iter().map(|value| (CAPABILITY.as_bytes(), Some(value.as_slice()))).collect(),
             ignored_xattr_errors: &[],
             mode: (entry.kind != Kind::Symlink).then_some(entry.mode & mode_mask),
             atime: Some(entry.mtime),
@@ -348,8 +357,8 @@ impl Unpacker<'_> {
     }
 
     /// Maps the container's IDs to those that this process sees.
-    fn host_owner(&self, (user, group): (u32, u32)) -> io::Result<(u32, u32)> {
-        let host_ids = self.root.ids.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
+    fn host_owner((user, group): (u32, u32), id_range: Option<OwnIds>) -> io::Result<(u32, u32)> {
+        let host_ids = id_range.map_or(Some((user, group)), |ids| ids.host_ids_of((user, group)));
         host_ids.ok_or_else(|| io::Error::other(format!("its owner {user}:{group} is not mapped in the container")))
     }
 

@@ -135,3 +135,33 @@ fn userns_remap_in_daemon_json_sets_default_user_namespace() {
     assert!(info.ok().contains("  userns\n"));
     assert!(!one.skep(&["info"]).ok().contains("  userns\n"));
 }
+
+#[test]
+fn cp_maps_capabilities_and_owners_for_userns_container() {
+    const CAPABILITY: &str = "security.capability";
+    let lab = Lab::new(1).unwrap();
+    let one = lab.node(1);
+    let path = |name: &str| lab.directory().join(name).display().to_string();
+    // CAP_NET_RAW, in the format that applies in every user namespace.
+    let net_raw = [0x0200_0001, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
+    fs::write(path("program"), "content").unwrap();
+    rustix::fs::setxattr(path("program"), CAPABILITY, &net_raw, rustix::fs::XattrFlags::empty()).unwrap();
+    let bind = format!("{}:/bind", path("bind"));
+    one.skep(&["run", "-d", "--name", "mapped", "--userns", "auto", "-v", &bind, "busybox", "sleep", "1000"]).ok();
+    let root_uid = root_of(one, "mapped");
+    let assert_capability_round_trips = || {
+        one.skep(&["cp", "-a", "mapped:/program", &path("copy")]).ok();
+        let mut value = [0; 32];
+        let length = rustix::fs::getxattr(path("copy"), CAPABILITY, &mut value).unwrap();
+        assert_eq!(value[..length], net_raw);
+    };
+    one.skep(&["cp", &path("program"), "mapped:/program"]).ok();
+    assert_capability_round_trips();
+
+    one.skep(&["stop", "-t", "0", "mapped"]).ok();
+    // As at a start, the missing source of a `-v` bind mount is created.
+    fs::remove_dir(path("bind")).unwrap();
+    assert_capability_round_trips();
+    one.skep(&["cp", &path("program"), "mapped:/bind"]).ok();
+    assert_eq!(fs::metadata(path("bind/program")).unwrap().uid(), root_uid);
+}
