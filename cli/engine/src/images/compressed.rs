@@ -1,4 +1,4 @@
-//! Transparent decompression of the archives that users supply: gzip, bzip2 and xz.
+//! Transparent decompression of the archives that users supply: gzip, bzip2, xz and zstd.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, Write};
 use std::path::Path;
@@ -16,6 +16,7 @@ enum Compression {
     Gzip,
     Bzip2,
     Xz,
+    Zstd,
 }
 
 /// Recognizes an archive's compression by its first bytes, and returns the whole archive with it.
@@ -29,18 +30,21 @@ fn detect_compression<R: Read>(mut archive: R) -> io::Result<(Option<Compression
             Some(Compression::Bzip2)
         }
         [0xfd, b'7', b'z', b'X', b'Z', 0] => Some(Compression::Xz),
+        // A frame, or a skippable frame.
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Compression::Zstd),
         _ => None,
     };
     Ok((compression, BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(archive))))
 }
 
-fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> Box<dyn Read + 'a> {
-    match compression {
+fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    Ok(match compression {
         Some(Compression::Gzip) => Box::new(Concatenated::new(archive, GzDecoder::new, GzDecoder::into_inner)),
         Some(Compression::Bzip2) => Box::new(Concatenated::new(archive, BzDecoder::new, BzDecoder::into_inner)),
         Some(Compression::Xz) => Box::new(Concatenated::new(archive, XzReader::new, |reader| reader.source)),
+        Some(Compression::Zstd) => skep_image::decompress(archive).map_err(io::Error::other)?.0,
         None => Box::new(archive),
-    }
+    })
 }
 
 /// Decompresses a bzip2 or xz archive, and passes any other through. [`skep_image`] stores gzip and zstd layers as received, but other
@@ -50,16 +54,16 @@ fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> 
 /// The archive cannot be read.
 pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (compression, archive) = detect_compression(archive)?;
-    Ok(decoder(compression.filter(|compression| *compression != Compression::Gzip), archive))
+    decoder(compression.filter(|compression| matches!(compression, Compression::Bzip2 | Compression::Xz)), archive)
 }
 
-/// Decompresses a bzip2, xz or gzip archive. Its checksum is verified only when the result is read to its end.
+/// Decompresses a gzip, bzip2, xz or zstd archive. Its checksum is verified only when the result is read to its end.
 ///
 /// # Errors
 /// The archive cannot be read.
 pub fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let (compression, archive) = detect_compression(archive)?;
-    Ok(decoder(compression, archive))
+    decoder(compression, archive)
 }
 
 /// Like [`decompress_archive`], but verifies a compressed archive before it returns any of its data, so that damaged files replace
@@ -187,6 +191,7 @@ mod tests {
     const LARGE: &[u8] =
         b"\xfd7zXZ\x00\x00\x01i\x22\xde6\x02\x00!\x01\x1e\x00\x00\x00\x9b\x07Qf\x01\x00\x04skep\x0a\x00\x00\x00\
         \x00#\x84\x81\x15\x00\x01\x19\x05\xbc\xe8\xec\xcb\x90B\x99\x0d\x01\x00\x00\x00\x00\x01YZ";
+    const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd\x20\x05\x29\x00\x00skep\n";
     const BZIP2: &[u8] =
         b"BZh91AY&SYRX\xa4\xdd\x00\x00\x02A\x80\x00\x10\x02\x08H\x00 \x000\xcd\x00\xc1\xa6\xc0qw$S\x85\x09\x05\
         %\x8aM\xd0";
@@ -208,8 +213,8 @@ mod tests {
     }
 
     #[test]
-    fn decompress_archive_reads_gzip_xz_bzip2_and_plain_input() {
-        for stream in [gzip().as_slice(), XZ, BZIP2, b"skep\n"] {
+    fn decompress_archive_reads_gzip_xz_bzip2_zstd_and_plain_input() {
+        for stream in [gzip().as_slice(), XZ, BZIP2, ZSTD, b"skep\n"] {
             let mut bytes = Vec::new();
             decompress_archive(stream).unwrap().read_to_end(&mut bytes).unwrap();
             assert_eq!(bytes, b"skep\n");
