@@ -28,9 +28,12 @@ const ABOUT_CONTAINERS: [&str; 11] = [
 ];
 
 /// The swarm network tests that are worth running on another kernel.
-const ABOUT_NETWORKS: [&str; 4] = [
+const ABOUT_NETWORKS: [&str; 7] = [
     "network::",
-    "ipv6",
+    "connect::containers_get_ipv6",
+    "connect::services_get_ipv6",
+    "connect::published_port_of_ipv4_only_container",
+    "connect::port_published_on_ipv4_wildcard",
     "swarm::swarm_tutorial_works",
     "swarm::services_react_to_constraints_task_failures_and_node_drain",
 ];
