@@ -273,7 +273,11 @@ impl Unpacker<'_> {
         };
         let mount_id_range = self.stopped_mounts.check(&resolved_parent.join(name), kind == Kind::Directory)?;
         let create_parent = || self.root.resolve_path(&parent_path, Links::Follow, Missing::MakeDirectory);
-        let parent_fd = parent_fd.map_or_else(create_parent, Ok)?;
+        let parent_fd = match (parent_fd, mount_id_range) {
+            (Some(parent_fd), _) => parent_fd,
+            (None, Some(id_range)) => id_range.run_as_container_root(create_parent)??,
+            (None, None) => create_parent()?,
+        };
         self.create_entry_at(archive, entry, &parent_fd, name, self.root.ids.or(mount_id_range))?;
         if kind == Kind::Directory {
             self.directory_mtimes.push((path.to_owned(), entry.mtime));
