@@ -110,7 +110,9 @@ impl ArchiveReader<'_> {
         }
         let mut bytes = Vec::new();
         data.by_ref().take(HEADER_BYTES).read_to_end(&mut bytes).map_err(LoadError::Read)?;
-        if file.size > 0 && (is_archive(&bytes) || file.size > CONFIG_BYTES_MAX) {
+        // Importing an empty file gives a layer of zero bytes.
+        let is_empty_layer = file.size == 0 && claimed_digest == Some(Digest::of(b""));
+        if is_empty_layer || (file.size > 0 && (is_archive(&bytes) || file.size > CONFIG_BYTES_MAX)) {
             return self.load_layer(bytes.chain(data), file, claimed_digest);
         }
         data.read_to_end(&mut bytes).map_err(LoadError::Read)?;

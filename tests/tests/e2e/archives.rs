@@ -78,6 +78,19 @@ fn image_save_and_load_errors_match_docker_messages() {
 }
 
 #[test]
+fn image_imported_from_an_empty_file_can_be_saved_and_loaded() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let path = |name: &str| lab.directory().join(name).display().to_string();
+    std::fs::write(path("empty"), "").unwrap();
+    let id = node.skep(&["import", &path("empty"), "empty"]).ok();
+    node.skep(&["save", "-o", &path("saved.tar"), "empty"]).ok();
+    node.skep(&["rmi", "empty"]).ok();
+    node.skep(&["load", "-i", &path("saved.tar")]).ok();
+    assert_eq!(node.skep(&["inspect", "--format", "{{.Id}}", "empty"]).ok(), id);
+}
+
+#[test]
 fn image_history_lists_one_row_per_layer() {
     let lab = Lab::shared(1);
     let node = lab.node(1);
