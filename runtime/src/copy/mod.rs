@@ -27,7 +27,6 @@ use crate::kernel::filesystem::unshare_mounts;
 use crate::kernel::user::resolve_in_root;
 use crate::kernel::walk::{Links, Missing, Root, file_type_of};
 use crate::kernel::{KernelError, Rootfs, User, mount_stopped_container_files, open_rootfs_without_submounts};
-use crate::lifecycle::create::ensure_bind_sources;
 use crate::records::config::ContainerRecord;
 use crate::records::state::Status;
 use crate::runtime::Runtime;
@@ -288,12 +287,7 @@ impl Runtime {
         self.with_stopped_container(&container_id, || {
             let rootfs = Rootfs { volatile: false, ..self.build_rootfs_config(&record)? };
             let (mounts, etc_files) = match file_scope {
-                FileScope::All => {
-                    ensure_bind_sources(self.roots(), &record.mounts)?;
-                    let mut mounts = self.build_kernel_mounts(&record)?;
-                    self.disable_idmap_for_host_volumes(&record, &mut mounts)?;
-                    (mounts, self.etc_file_bind_mounts(&record, None))
-                }
+                FileScope::All => self.prepare_stopped_container_mounts(&record)?,
                 FileScope::Rootfs => (Vec::new(), Vec::new()),
             };
             in_private_mount_namespace(&container_id, || {

@@ -469,6 +469,17 @@ impl Runtime {
         resolve::to_kernel_mounts(&mount_points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
     }
 
+    /// The mounts and generated `/etc` files of a stopped container, for `cp`. Missing bind sources are created, as at a start.
+    pub(crate) fn prepare_stopped_container_mounts(
+        &self,
+        record: &ContainerRecord,
+    ) -> Result<(Vec<Mount>, Vec<FileBind>)> {
+        ensure_bind_sources(self.roots(), &record.mounts)?;
+        let mut mounts = self.build_kernel_mounts(record)?;
+        self.disable_idmap_for_host_volumes(record, &mut mounts)?;
+        Ok((mounts, self.etc_file_bind_mounts(record, None)))
+    }
+
     fn start_api_socket_if_mounted(&self, record: &ContainerRecord, labels: Option<&Labels>) -> Result<()> {
         let mut bind_sources = record.mounts.iter().filter_map(|mount_point| match &mount_point.kind {
             MountType::Bind { source, .. } => Some((source, mount_point.read_only)),
@@ -497,11 +508,7 @@ impl Runtime {
 
     /// The bind mounts over the image's `/etc` files. A user mount at the same path takes precedence. `shared_files` are those of
     /// another container whose network this one shares.
-    pub(crate) fn etc_file_bind_mounts(
-        &self,
-        record: &ContainerRecord,
-        shared_files: Option<&[FileBind]>,
-    ) -> Vec<FileBind> {
+    fn etc_file_bind_mounts(&self, record: &ContainerRecord, shared_files: Option<&[FileBind]>) -> Vec<FileBind> {
         let paths = self.container_paths(&record.id);
         let etc_files = [
             (paths.resolv_conf(), "/etc/resolv.conf"),

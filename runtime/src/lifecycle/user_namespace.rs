@@ -160,7 +160,7 @@ impl Runtime {
     }
 
     /// Turns off ID mapping for volumes that bind a host directory: host directories keep their owners.
-    pub(crate) fn disable_idmap_for_host_volumes(&self, record: &ContainerRecord, mounts: &mut [Mount]) -> Result<()> {
+    pub(super) fn disable_idmap_for_host_volumes(&self, record: &ContainerRecord, mounts: &mut [Mount]) -> Result<()> {
         if record.resolved.own_ids.is_none() {
             return Ok(());
         }
