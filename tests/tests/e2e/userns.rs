@@ -166,7 +166,9 @@ fn cp_maps_capabilities_and_owners_for_userns_container() {
     assert_eq!(fs::metadata(path("bind/program")).unwrap().uid(), root_uid);
     // This archive has no entry for the directory.
     let mut tar = Command::new("tar");
-    program::run(tar.args(["-cf", &path("file.tar"), "-C", &path(""), "bind/program"])).unwrap().ok();
+    program::run(tar.args(["--owner=0", "--group=0", "-cf", &path("file.tar"), "-C", &path(""), "bind/program"]))
+        .unwrap()
+        .ok();
     let mut copy = one.command(&["cp", "-", "mapped:/bind"]);
     assert!(copy.stdin(fs::File::open(path("file.tar")).unwrap()).status().unwrap().success());
     assert_eq!(fs::metadata(path("bind/bind")).unwrap().uid(), root_uid);
