@@ -133,7 +133,8 @@ impl Earlier {
             (read.stdout == expected).then_some(()).ok_or(read.to_string())
         });
         assert_eq!(node.skep(&["logs", "box"]).ok().lines().collect::<Vec<_>>(), vec!["started"; starts]);
-        assert!(node.skep(&["inspect", "-f", "{{json .NetworkSettings.Networks}}", "box"]).ok().contains("172.29.0."));
+        let details = node.skep(&["inspect", "-f", "{{json .State}}\n{{json .NetworkSettings}}", "box"]).ok();
+        assert!(details.contains(r#""IPAddress":"172.29.0."#), "{details}");
         assert!(node.skep(&["volume", "ls", "-q"]).ok().lines().any(|name| name == "data"));
         let in_task = |service: &str, script: &str, expected: &str| {
             wait_until(Duration::from_secs(90), &format!("a task of {service}"), || {
