@@ -463,7 +463,10 @@ impl Net {
     }
 
     /// The ids of all sandbox records, without reading them.
-    fn connected_sandbox_ids(&self) -> Result<Vec<SandboxId>> {
+    ///
+    /// # Errors
+    /// When the sandboxes' state files cannot be listed.
+    pub fn connected_sandbox_ids(&self) -> Result<Vec<SandboxId>> {
         Ok(self
             .sandbox_record_file_names()?
             .iter()
@@ -471,7 +474,8 @@ impl Net {
             .collect())
     }
 
-    /// Disconnects every container for which `is_live` is false, and returns their IDs.
+    /// Disconnects every container for which `is_live` is false, and returns their IDs. The caller must keep those containers from
+    /// starting until this returns.
     ///
     /// # Errors
     /// When something could not be removed; the rest is removed all the same.

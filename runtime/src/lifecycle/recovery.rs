@@ -534,23 +534,34 @@ impl Runtime {
         self.remove_stale_sandboxes_except(&BTreeSet::new())
     }
 
+    /// Continues after a failure, and returns the first one.
     fn remove_stale_sandboxes_except(&self, supervised_ids: &BTreeSet<String>) -> Result<()> {
-        let is_live = |id: &skep_net::SandboxId| {
-            let id = id.as_str();
-            if supervised_ids.contains(id) || !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
-                return true;
+        let mut result = Ok(());
+        for sandbox_id in self.net().connected_sandbox_ids()? {
+            if !supervised_ids.contains(sandbox_id.as_str()) {
+                result = result.and(self.remove_sandbox_if_stale(&sandbox_id));
             }
-            match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
-                Ok(Some(_lock)) => match self.load_container_state(id) {
-                    Ok(state) => state.is_some_and(|state| state.shim.is_some()),
-                    Err(_) => true,
-                },
-                Ok(None) => true,
-                Err(_) => false,
-            }
+        }
+        result
+    }
+
+    fn remove_sandbox_if_stale(&self, sandbox_id: &skep_net::SandboxId) -> Result<()> {
+        let id = sandbox_id.as_str();
+        if !skep_common::names::is_id(id) || self.is_running_with_live_shim(id) {
+            return Ok(());
+        }
+        // Hold the container's lock until the disconnect is done. Otherwise a concurrent start would lose its new network.
+        let _lock = match FileLock::attempt_existing(&self.container_paths(id).lock_file()) {
+            Ok(Some(lock)) => match self.load_container_state(id) {
+                Ok(None | Some(ContainerState { shim: None, .. })) => Some(lock),
+                _ => return Ok(()),
+            },
+            Ok(None) => return Ok(()),
+            // The container has been removed.
+            Err(error) if error.is_not_found() => None,
+            Err(error) => return Err(error.into()),
         };
-        self.net().disconnect_dead_sandboxes(is_live)?;
-        Ok(())
+        Ok(self.net().disconnect(sandbox_id)?)
     }
 
     /// Removes the leftovers of a container without `config.json`: one that was partly created or partly removed.

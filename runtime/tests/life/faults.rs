@@ -3,16 +3,20 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::ptrace;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
+use skep_common::files::FileLock;
+use skep_net::{SandboxId, SandboxIntent};
 use skep_runtime::config::{ContainerConfig, NetworkMode, RestartPolicy};
 use skep_runtime::kernel::{CgroupPath, cgroup};
 use skep_runtime::state::Status;
@@ -41,6 +45,10 @@ pub(crate) const ALL: &[Case] = &[
         corrupt_container_state_does_not_block_other_operations,
     ),
     ("partially_created_containers_are_cleaned_up", partially_created_containers_are_cleaned_up),
+    (
+        "stale_sandbox_cleanup_does_not_disconnect_a_starting_container",
+        stale_sandbox_cleanup_does_not_disconnect_a_starting_container,
+    ),
     ("container_being_created_is_not_cleaned_up", container_being_created_is_not_cleaned_up),
     ("failed_create_leaves_no_container_or_anonymous_volume", failed_create_leaves_no_container_or_anonymous_volume),
     ("interrupted_volume_population_is_discarded_and_redone", interrupted_volume_population_is_discarded_and_redone),
@@ -107,7 +115,7 @@ fn stop_does_not_kill_shim_waiting_for_network_lock(node: &Node) {
     std::thread::scope(|scope| {
         scope.spawn(|| node.runtime.stop(&id, &StopOptions { signal: None, timeout: Some(0) }).unwrap());
         // Longer than the time that a container gets to exit after SIGKILL.
-        std::thread::sleep(std::time::Duration::from_secs(11));
+        std::thread::sleep(Duration::from_secs(11));
         let has_lived = shim.is_alive();
         others.unlock().unwrap();
         assert!(has_lived);
@@ -382,7 +390,7 @@ fn container_being_created_is_not_cleaned_up(node: &Node) {
     node.runtime.repair_crashed_state().unwrap();
     assert!(directory.exists());
     // A directory created long ago is considered abandoned.
-    let hour_ago = std::time::SystemTime::now() - std::time::Duration::from_secs(3600);
+    let hour_ago = std::time::SystemTime::now() - Duration::from_secs(3600);
     fs::File::open(&directory).unwrap().set_modified(hour_ago).unwrap();
     node.runtime.repair_crashed_state().unwrap();
     assert!(!directory.exists());
@@ -401,6 +409,34 @@ fn container_being_created_is_not_cleaned_up(node: &Node) {
         }
         done.store(true, Ordering::Relaxed);
     });
+}
+
+fn stale_sandbox_cleanup_does_not_disconnect_a_starting_container(node: &Node) {
+    let id = node.create(&node.config(&["sleep", "100"]));
+    let sandbox_id = SandboxId::new(&id).unwrap();
+    node.runtime.net().connect(&SandboxIntent::new(sandbox_id.clone(), "stale")).unwrap();
+    // Disconnects queue on this lock, but connects do not.
+    let queue_file = node.runtime.roots().run_root.join("net/.leaving");
+    let queue_lock = FileLock::exclusive(&queue_file).unwrap();
+    let inode = format!(":{} ", fs::metadata(&queue_file).unwrap().ino());
+    let has_waiter =
+        || fs::read_to_string("/proc/locks").unwrap().lines().any(|line| line.contains("->") && line.contains(&inode));
+    std::thread::scope(|scope| {
+        let cleanup = scope.spawn(|| node.runtime.repair_crashed_state().unwrap());
+        while !has_waiter() {
+            assert!(!cleanup.is_finished(), "the cleanup did not queue for a disconnect");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        let start = scope.spawn(|| node.runtime.start(&id).unwrap());
+        // Give the start time to overtake the cleanup.
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while !start.is_finished() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        drop(queue_lock);
+    });
+    assert_eq!(node.state(&id).status, Status::Running);
+    assert!(node.runtime.net().sandbox(&sandbox_id).unwrap().is_some());
 }
 
 fn failed_create_leaves_no_container_or_anonymous_volume(node: &Node) {
@@ -475,7 +511,7 @@ fn container_stays_usable_when_start_command_is_killed(node: &Node) {
     let id = node.create(&node.config(&["sleep", "1000"]));
     let mut child = node.helper("__start", &id, &[]).spawn().unwrap();
     // Kill the command at a random point in its run.
-    std::thread::sleep(std::time::Duration::from_millis(u64::from(rand::random::<u8>())));
+    std::thread::sleep(Duration::from_millis(u64::from(rand::random::<u8>())));
     child.kill().unwrap();
     child.wait().unwrap();
     let state = node.until(&id, |state| state.shim.is_some() || state.status == Status::Created);
@@ -517,7 +553,7 @@ fn container_state_stays_consistent_when_commands_are_killed_at_random(node: &No
         let id = node.run(&with_name("first"));
         let kill_at_random = |verb: &str, rest: &[&str]| {
             let mut child = node.helper(verb, &id, rest).stderr(Stdio::null()).spawn().unwrap();
-            std::thread::sleep(std::time::Duration::from_millis(u64::from(rand::random::<u8>() / 8)));
+            std::thread::sleep(Duration::from_millis(u64::from(rand::random::<u8>() / 8)));
             child.kill().unwrap();
             child.wait().unwrap();
         };
