@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -87,7 +88,12 @@ pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), S
             stale_dirs.push(path);
             continue;
         }
-        let Ok(json) = fs::read(path.join(HOLDS)) else { continue };
+        let holds_path = path.join(HOLDS);
+        let json = match fs::read(&holds_path) {
+            // The owner is removing its directory.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            read_result => read_result.during("read", &holds_path)?,
+        };
         let Ok(gc_roots) = serde_json::from_slice::<GcRoots>(&json) else { continue };
         protected_content.images.extend(gc_roots.images);
         protected_content.blobs.extend(gc_roots.blobs);
@@ -99,4 +105,20 @@ pub(crate) fn scan_work_dirs(parent: &Path) -> Result<(GcRoots, Vec<PathBuf>), S
 /// Removes a directory recursively; it is not an error if another process already did.
 pub(crate) fn remove_tree(path: &Path) -> Result<(), StoreError> {
     Ok(skep_common::files::remove_tree(path)?)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn garbage_collection_fails_if_the_roots_of_a_running_command_are_unreadable() {
+        let parent = tempfile::tempdir().unwrap();
+        let work_dir = WorkDir::create(parent.path(), &GcRoots::default()).unwrap();
+        fs::remove_file(work_dir.path().join(HOLDS)).unwrap();
+        assert!(scan_work_dirs(parent.path()).unwrap().1.is_empty());
+        fs::create_dir(work_dir.path().join(HOLDS)).unwrap();
+        assert!(scan_work_dirs(parent.path()).is_err());
+    }
 }

@@ -144,7 +144,7 @@ impl ImageStore {
         let lock = self.lock_for_index_write()?;
         let (gc_roots, stale_work_dirs) = lease::scan_work_dirs(&self.work_directory())?;
         let index = self.read_index()?;
-        let is_leased = |id: &ImageId| matches!(FileLock::attempt_existing(&self.lease_path(id)), Ok(None));
+        let is_leased = |id: &ImageId| FileLock::may_be_held(&self.lease_path(id));
         let protected_images = gc_roots.images.clone();
         let mut removal = Removal {
             index,

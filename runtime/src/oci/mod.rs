@@ -216,8 +216,11 @@ impl Containers {
             Err(Error::NoSuchContainer | Error::Load(_)) => {
                 // Without a readable state file, the directory was left by a killed command, unless another process holds its lock.
                 let directory = self.root.join(id);
-                if !matches!(FileLock::attempt_existing(&directory.join(LOCK)), Ok(None)) {
-                    remove_state_directory(&directory)?;
+                match FileLock::attempt_existing(&directory.join(LOCK)) {
+                    Ok(None) => {}
+                    Err(error) if !error.is_not_found() => return Err(error.into()),
+                    // The lock is held during the removal, because a concurrent `create` could otherwise reuse the directory.
+                    _lock => remove_state_directory(&directory)?,
                 }
                 return if force { Ok(()) } else { Err(Error::NoSuchContainer) };
             }

@@ -255,7 +255,7 @@ impl ContainerPaths {
 
     /// Whether a `restart` of this container is in progress.
     pub(crate) fn is_being_restarted(&self) -> bool {
-        matches!(files::FileLock::attempt_existing(&self.restart_lock()), Ok(None))
+        files::FileLock::may_be_held(&self.restart_lock())
     }
 
     pub(crate) fn health_file(&self) -> PathBuf {

@@ -164,7 +164,7 @@ impl BuildDir {
         let _create_lock = FileLock::exclusive(&parent.join("lock"))?;
         for entry in fs::read_dir(parent).map_err(Error::file("list", parent))?.flatten() {
             let path = entry.path();
-            if path.is_dir() && !matches!(FileLock::attempt_existing(&path.join("lock")), Ok(None)) {
+            if path.is_dir() && !FileLock::may_be_held(&path.join("lock")) {
                 StepContainers::for_build(roots, &path).delete_all();
                 remove_directory_or_warn(&path);
             }

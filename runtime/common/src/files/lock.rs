@@ -171,6 +171,15 @@ impl FileLock {
         }
     }
 
+    /// Returns false only if the lock is free or its file is missing. A caller that deletes what the lock protects therefore keeps it if
+    /// the lock cannot be checked, for example because the process is out of descriptors.
+    pub fn may_be_held(path: &Path) -> bool {
+        match Self::attempt_existing(path) {
+            Ok(lock) => lock.is_none(),
+            Err(error) => !error.is_not_found(),
+        }
+    }
+
     /// Like [`FileLock::attempt_existing`], but retries until `timeout` has elapsed.
     ///
     /// # Errors
@@ -273,6 +282,20 @@ fn open_lock_file(path: &Path, create: bool) -> Result<File, FileError> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_lock_that_cannot_be_opened_counts_as_held() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("lock");
+        assert!(!FileLock::may_be_held(&path));
+        let guard = FileLock::exclusive(&path).unwrap();
+        assert!(FileLock::may_be_held(&path));
+        drop(guard);
+        assert!(!FileLock::may_be_held(&path));
+        let symlink_loop = directory.path().join("loop");
+        std::os::unix::fs::symlink("loop", &symlink_loop).unwrap();
+        assert!(FileLock::may_be_held(&symlink_loop));
+    }
 
     #[test]
     fn exclusive_file_lock_blocks_others_until_dropped() {
