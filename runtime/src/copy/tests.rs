@@ -305,6 +305,34 @@ fn cp_does_not_replace_a_container_mount_point() {
 }
 
 #[test]
+fn upload_that_would_replace_a_directory_with_a_mount_deletes_nothing() {
+    let (archive, to) = (packed(&source(), "/a/run", false), TestDirectory::new());
+    let names = ["one", "two"];
+    for name in names {
+        fs::create_dir_all(to.path("run").join(name)).unwrap();
+    }
+    // Mount each entry in turn, so that the order of the directory's entries does not matter.
+    for name in names {
+        let upload = || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).unwrap();
+            mount(Some("tmpfs"), &to.path("run").join(name), Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            unpack::unpack_to_container(
+                &to.root(),
+                "/",
+                Placement::InPlaceOf,
+                None,
+                &StoppedMounts::default(),
+                &mut &*archive,
+            )
+        };
+        let error = std::thread::scope(|scope| scope.spawn(upload).join().unwrap()).unwrap_err();
+        assert!(error.to_string().contains("device or resource busy"), "{error}");
+        assert_eq!(to.names("run"), names);
+    }
+}
+
+#[test]
 fn cp_rejects_trees_deeper_than_256_levels() {
     let from = TestDirectory::new();
     fs::create_dir_all(from.path(&"d/".repeat(LEVELS_MAX + 1))).unwrap();

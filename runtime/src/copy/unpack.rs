@@ -14,7 +14,7 @@ use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat, mknodat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
 use skep_common::attributes::{self, Changes};
-use skep_common::files::open_unless_mounted;
+use skep_common::files::{check_no_mounts_at, open_unless_mounted, remove_tree_at};
 use skep_common::names::random_id;
 use skep_image::archive::{Archive, Entry, Kind, Options};
 
@@ -469,7 +469,8 @@ fn remove_conflicting_entry(
         }
         _ => {}
     }
-    match skep_common::files::remove_tree_at(parent.as_fd(), OsStr::from_bytes(entry_name.as_bytes())) {
+    let name = OsStr::from_bytes(entry_name.as_bytes());
+    match check_no_mounts_at(parent.as_fd(), name).and_then(|()| remove_tree_at(parent.as_fd(), name)) {
         Ok(()) => Ok(false),
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Err(mount_point_error()),
         Err(error) => Err(error),

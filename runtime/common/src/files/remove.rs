@@ -42,9 +42,18 @@ pub fn remove_tree(path: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// Something cannot be removed. The removal stops at a mount point, also at `name` itself, with a `ResourceBusy` error that names it.
-/// To refuse before anything is deleted, call [`mounts_in_tree`](super::mounts_in_tree) first.
+/// To refuse before anything is deleted, call [`check_no_mounts_at`] or [`mounts_in_tree`](super::mounts_in_tree) first.
 pub fn remove_tree_at(parent: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
     remove_with_retries(parent, Path::new(""), name)
+}
+
+/// Walks the tree that [`remove_tree_at`] would remove, and deletes nothing. Unlike the mount table, the walk also finds the mounts of
+/// another namespace, if `parent` was opened there.
+///
+/// # Errors
+/// The tree cannot be read, or has a mount point (`ResourceBusy`).
+pub fn check_no_mounts_at(parent: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
+    Removal { is_dry_run: true, ..Removal::new(parent, Path::new("")) }.run(name)
 }
 
 /// Removes a tree, and retries if a directory is not empty. A process that waits for a lock can recreate its lock file in a directory that
@@ -78,11 +87,12 @@ struct Removal<'a> {
     levels: Vec<Level>,
     /// The innermost open directory of the traversal.
     current: Option<OwnedFd>,
+    is_dry_run: bool,
 }
 
 impl<'a> Removal<'a> {
     fn new(parent: BorrowedFd<'a>, parent_path: &'a Path) -> Self {
-        Self { parent, parent_path, levels: Vec::new(), current: None }
+        Self { parent, parent_path, levels: Vec::new(), current: None, is_dry_run: false }
     }
 
     fn run(mut self, name: &OsStr) -> io::Result<()> {
@@ -107,7 +117,7 @@ impl<'a> Removal<'a> {
         if status.st_mode & SFlag::S_IFMT.bits() != SFlag::S_IFDIR.bits() {
             // Close the entry first, because NFS renames an open file instead of removing it.
             drop(entry);
-            return Ok(unlinkat(self.directory(), name, UnlinkatFlags::NoRemoveDir)?);
+            return self.unlink(name, UnlinkatFlags::NoRemoveDir);
         }
         let mut remaining_entries = Vec::new();
         for child in Dir::openat(&entry, ".", OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())? {
@@ -128,7 +138,11 @@ impl<'a> Removal<'a> {
     fn leave_and_remove(&mut self) -> io::Result<()> {
         let Some(emptied_dir) = self.levels.pop() else { return Ok(()) };
         self.current = self.levels.last().map(|level| self.reopen_parent(level)).transpose()?;
-        ignore_missing(unlinkat(self.directory(), &*emptied_dir.name, UnlinkatFlags::RemoveDir).map_err(Into::into))
+        ignore_missing(self.unlink(&emptied_dir.name, UnlinkatFlags::RemoveDir))
+    }
+
+    fn unlink(&self, name: &OsStr, flags: UnlinkatFlags) -> io::Result<()> {
+        if self.is_dry_run { Ok(()) } else { Ok(unlinkat(self.directory(), name, flags)?) }
     }
 
     /// Opens `..`. If that is no longer the directory of `parent_level`, because of a rename or a new mount, returns `ENOTEMPTY` to trigger
