@@ -66,7 +66,10 @@ pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, boo
             let decoder = zstd::stream::read::Decoder::with_buffer(source).map_err(UnpackError::Decompress)?;
             Ok((Box::new(decoder), false))
         }
-        [b'B', b'Z', b'h', ..] => Err(UnpackError::Compression { method: "bzip2" }),
+        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
+        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
+            Err(UnpackError::Compression { method: "bzip2" })
+        }
         [0xfd, b'7', b'z', b'X', b'Z', 0] => Err(UnpackError::Compression { method: "xz" }),
         _ => Ok((Box::new(source), true)),
     }

@@ -474,6 +474,7 @@ fn layer_compression_is_detected_from_content() {
     assert!(matches!(decode_all(b"\xfd7zXZ\0x").0, Err(UnpackError::Compression { method: "xz" })));
     let full_gzip = gzip(&plain);
     assert!(matches!(decode_all(&full_gzip[..full_gzip.len() / 2]).0, Err(UnpackError::Decompress(_))));
+    assert_eq!(decode_all(b"BZhelp.txt").0.unwrap(), Decoded::Plain);
     assert_eq!(decode_all(b"").0.unwrap(), Decoded::Plain);
 }
 
