@@ -406,6 +406,24 @@ mod tests {
     }
 
     #[test]
+    fn compressed_build_context_with_wrong_checksum_is_rejected() {
+        let (source, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(source.path().join("Dockerfile"), "FROM scratch").unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        skep_runtime::pack_host_path(&format!("{}/.", source.path().display()), false, &mut encoder).unwrap();
+        let mut archive = encoder.finish().unwrap();
+        let roots = Roots { root: data.path().join("root"), run_root: data.path().join("run"), ..Roots::default() };
+        let unpack = |mut archive: &[u8]| {
+            BuildDir::create(&roots).unwrap().unpack_build_context(&BuildImage::default(), &mut archive).map(drop)
+        };
+        unpack(&archive).unwrap();
+        let checksum_offset = archive.len() - 8;
+        archive[checksum_offset] ^= 1;
+        let error = unpack(&archive).unwrap_err().to_string();
+        assert!(error.starts_with("cannot read the build context"), "{error}");
+    }
+
+    #[test]
     fn build_export_destination_includes_image_name() {
         let archive = Path::new("/a/image.tar");
         let name = "team/made".parse().unwrap();
