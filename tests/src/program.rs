@@ -17,6 +17,9 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::wait::{slow, try_until};
 
+/// Replaces the output of an exited program if its pipe does not reach end of file.
+const OUTPUT_HELD_OPEN: &str = "(output still held open by a process left behind)";
+
 /// Writes an executable shell script.
 ///
 /// # Errors
@@ -196,17 +199,19 @@ impl Running {
                 Err(_) => thread::sleep(Duration::from_millis(10)),
             }
         };
-        let code = exit_code(status);
-        Ok(self.collect(code))
+        let finished = self.collect(exit_code(status));
+        if finished.stdout == OUTPUT_HELD_OPEN || finished.stderr == OUTPUT_HELD_OPEN {
+            bail!("cannot read the program's output:\n{finished}");
+        }
+        Ok(finished)
     }
 
     fn collect(self, code: i32) -> Finished {
         // Longer than any stall of this process, which still has to read the output afterwards.
         let grace = slow(Duration::from_secs(10));
-        let missing = b"(output still held open by a process left behind)".to_vec();
         let text = |receiver: &Receiver<Vec<u8>>| {
             let bytes = receiver.recv_timeout(grace);
-            String::from_utf8_lossy(&bytes.unwrap_or_else(|_| missing.clone())).into_owned()
+            String::from_utf8_lossy(&bytes.unwrap_or_else(|_| OUTPUT_HELD_OPEN.into())).into_owned()
         };
         Finished { code, stdout: text(&self.stdout), stderr: text(&self.stderr), command: self.command }
     }

@@ -303,7 +303,6 @@ fn next_build_kills_processes_left_by_killed_build() {
     kill(Pid::from_raw(killed.pid().try_into().unwrap()), Signal::SIGKILL).unwrap();
     run(&mut build("LABEL a=b")).unwrap().ok();
     assert!(!sleeps());
-    // No other leftover process holds the killed build's output open either.
-    let killed = killed.finish(Duration::from_secs(60)).unwrap();
-    assert!(!killed.stderr.contains("held open"), "{killed}");
+    // This fails if another leftover process holds the killed build's output open.
+    killed.finish(Duration::from_secs(60)).unwrap();
 }
