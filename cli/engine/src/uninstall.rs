@@ -82,7 +82,11 @@ impl Engine {
         roots.check_run_root()?;
         if let Some(pid) = self.agent_pid() {
             kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
-            if matches!(FileLock::existing_within(&agent_lock_path(&roots.root), AGENT_TIMEOUT), Ok(None)) {
+            let has_exited = match FileLock::existing_within(&agent_lock_path(&roots.root), AGENT_TIMEOUT) {
+                Err(error) if error.is_not_found() => true,
+                lock => lock?.is_some(),
+            };
+            if !has_exited {
                 let message = format!("the agent (pid {pid}) does not exit: kill it and try again");
                 return Err(Error::new(ErrorKind::Timeout, message));
             }
