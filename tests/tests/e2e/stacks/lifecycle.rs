@@ -23,6 +23,18 @@ impl Project<'_> {
 }
 
 #[test]
+fn compose_up_rejects_an_inline_config_that_a_tmpfs_would_hide() {
+    let lab = Lab::shared(1);
+    let text = format!(
+        "services:\n  app: {{{IDLE}, tmpfs: [/run], configs: [{{source: c, target: /run/c}}]}}\nconfigs: {{c: {{content: a}}}}"
+    );
+    let project = Project::written(&lab, "hidden-config", &text);
+    assert!(project.stderr("compose up -d", 1).contains("hides this path"));
+    assert_eq!(project.line("compose ps -aq"), "");
+    project.line("compose down");
+}
+
+#[test]
 fn compose_manages_project_without_its_files() {
     let lab = Lab::shared(1);
     let text = format!(
