@@ -68,6 +68,9 @@ impl Runtime {
             Some(state) => Operation::Remove.check_allowed_in_status(state.status, &record.name)?,
             None => return Ok(()),
         }
+        if !options.force && self.container_paths(&container_id).is_being_restarted() {
+            return Err(Error::RemoveRunning(record.name));
+        }
         self.tear_down_container(&container_id, false)?;
         let volume_conflicts = self.delete_files_and_volumes(&container_id, options.volumes)?;
         drop(lock);

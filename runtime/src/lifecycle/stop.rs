@@ -1,5 +1,6 @@
 //! Requests to a container's shim: stop, kill, restart, pause, wait, resize and update.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
@@ -255,18 +256,24 @@ impl Runtime {
         if record.is_task() {
             return Err(Error::TaskRunsOnce(name_or_id.to_owned()));
         }
-        let _auto_remove_guard = record.config.auto_remove.then(|| self.suspend_auto_remove(&record)).transpose()?;
+        let _restart_lock = self.lock_for_restart(&record.id)?;
         self.stop(&record.id, options)?;
         let warnings = self.start(&record.id)?;
         self.journal().record_container_event(&record, "restart", &[]);
         Ok(warnings)
     }
 
-    /// Keeps a `--rm` container and its anonymous volumes across a stop, until the lock is dropped. If the caller is killed
-    /// while the container is stopped, the next command removes it, as after any other stop.
-    fn suspend_auto_remove(&self, record: &ContainerRecord) -> Result<FileLock> {
+    /// Protects a container between a stop and a start, until the lock is dropped. Meanwhile, only a forced removal deletes it, and
+    /// a prune keeps its networks. If the caller is killed while a `--rm` container is stopped, the next command removes the container.
+    ///
+    /// # Errors
+    /// The container does not exist, its lock file cannot be created, or skep 0.1.0 started it with `--rm`.
+    pub fn lock_for_restart(&self, name_or_id: &str) -> Result<FileLock> {
+        let (record, _) = self.record(name_or_id)?;
         let paths = self.container_paths(&record.id);
-        if Launch::load_if_exists(&paths)?.is_some_and(|launch_config| !launch_config.honors_restart_lock) {
+        if record.config.auto_remove
+            && Launch::load_if_exists(&paths)?.is_some_and(|launch_config| !launch_config.honors_restart_lock)
+        {
             return Err(Error::InvalidConfig(format!(
                 "cannot restart container {}: skep 0.1.0 started it with --rm, and its shim would delete it and its \
                  anonymous volumes on the stop. Save its data, stop it and run it again",
@@ -277,6 +284,21 @@ impl Runtime {
             true => Error::NoSuchContainer(record.name.clone()),
             false => error.into(),
         })
+    }
+
+    /// The local networks of the containers that are running or being restarted. The latter are briefly disconnected.
+    ///
+    /// # Errors
+    /// The containers cannot be listed.
+    pub fn local_networks_in_use(&self) -> Result<BTreeSet<String>> {
+        let mut records = self.load_all_records()?;
+        records.retain(|record| {
+            let paths = self.container_paths(&record.id);
+            // Check the lock on both sides of the state, because a restart may begin or end between two checks.
+            paths.is_being_restarted() || self.is_running_with_live_shim(&record.id) || paths.is_being_restarted()
+        });
+        let endpoints = records.into_iter().flat_map(|record| record.config.endpoints);
+        Ok(endpoints.filter(|endpoint| !endpoint.overlay).map(|endpoint| endpoint.network).collect())
     }
 
     /// Freezes all processes of a container.

@@ -248,7 +248,7 @@ impl ContainerPaths {
         self.run.join("sandbox.json")
     }
 
-    /// Locked by `restart` for as long as it keeps a `--rm` container from being removed.
+    /// Locked for the duration of a restart, which keeps the stopped container from being removed.
     pub(crate) fn restart_lock(&self) -> PathBuf {
         self.directory.join("restart.lock")
     }

@@ -1,6 +1,7 @@
 //! Container lifecycle operations: start, stop, restart, kill, pause, unpause, rename, wait, and status queries. Each
 //! is one blocking call to the runtime.
 
+use skep_common::files::FileLock;
 use skep_runtime::StopOptions;
 use skep_runtime::state::Status;
 
@@ -54,6 +55,14 @@ impl Engine {
     /// Same errors as [`Self::stop_container`] and [`Self::start_container`].
     pub fn restart_container(&self, name_or_id: &str, options: &StopOptions) -> Result<Vec<String>> {
         Ok(self.runtime()?.restart(name_or_id, options)?)
+    }
+
+    /// Protects a container that the caller will stop and start from prunes and unforced removals, until the lock is dropped.
+    ///
+    /// # Errors
+    /// Same errors as [`skep_runtime::Runtime::lock_for_restart`].
+    pub fn lock_container_for_restart(&self, name_or_id: &str) -> Result<FileLock> {
+        Ok(self.runtime()?.lock_for_restart(name_or_id)?)
     }
 
     /// Sends a signal to a container's init process.

@@ -156,6 +156,11 @@ fn stop_or_restart_services(node: &Node, flags: &ProjectFlags, args: &Stop, is_r
     let is_stopped_orphan = |member: &Member| member.has_ended() && !project.services.contains_key(&member.service);
     let selected_members: Vec<&Member> =
         containers.iter().filter(|member| !member.is_one_off && !is_stopped_orphan(member)).collect();
+    let _restart_locks = selected_members
+        .iter()
+        .filter(|_| is_restart)
+        .map(|member| node.engine().lock_container_for_restart(&member.container.id))
+        .collect::<Result<Vec<_>, _>>()?;
     context::block_on(async {
         node.engine().stop_members(&project, &selected_members, args.timeout, &print_progress).await?;
         if is_restart {

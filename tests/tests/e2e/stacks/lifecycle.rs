@@ -35,6 +35,34 @@ fn compose_up_rejects_an_inline_config_that_a_tmpfs_would_hide() {
 }
 
 #[test]
+fn prune_keeps_a_restarting_container_and_its_network() {
+    let lab = Lab::new(1).unwrap();
+    // `app` stops first, and stays stopped while `db` ignores SIGTERM.
+    let text = format!(
+        "services:\n  app: {{{IDLE}, depends_on: [db]}}\n  db: {{image: busybox, command: sleep 999, network_mode: none}}"
+    );
+    let project = Project::written(&lab, "pruned", &text);
+    project.line("compose up -d");
+    project.line("exec pruned-app-1 touch /kept");
+    std::thread::scope(|scope| {
+        let restarts = scope.spawn(|| {
+            project.line("compose restart -t 1");
+            for _ in 0..5 {
+                project.line("restart pruned-app-1");
+            }
+        });
+        while !restarts.is_finished() {
+            assert!(!project.line("container prune -f").contains("Deleted"));
+            assert_eq!(project.line("network prune -f"), "");
+        }
+    });
+    project.line("exec pruned-app-1 ls /kept");
+    project.line("compose stop -t 0");
+    assert!(project.line("container prune -f").contains("Deleted"));
+    assert!(project.line("network prune -f").contains("pruned_default"));
+}
+
+#[test]
 fn compose_manages_project_without_its_files() {
     let lab = Lab::shared(1);
     let text = format!(
