@@ -50,17 +50,23 @@ impl StoppedMounts {
         if self.mount_points.is_empty() { PathBuf::new() } else { resolve(root, Path::new(path)) }
     }
 
-    /// Fails if a file at this resolved path would be hidden. Directories that lead to a mount point exist after the start too.
-    /// Returns the ID range to which the file's owner must be mapped, if any.
+    /// Fails if a file at this resolved path would be hidden, or would be in the way of a mount. Directories that lead to a mount point
+    /// exist after the start too. Returns the ID range to which the file's owner must be mapped, if any.
     pub(super) fn check(&self, path: &Path, is_directory: bool) -> io::Result<Option<OwnIds>> {
         let enclosing_mounts = self.mount_points.iter().filter(|(mount_point, _)| path.starts_with(mount_point));
         let innermost_mount = enclosing_mounts.max_by_key(|(mount_point, _)| mount_point.components().count());
         let leads_to_mount = || self.mount_points.iter().any(|(mount_point, _)| mount_point.starts_with(path));
+        let has_mount_below =
+            || self.mount_points.iter().any(|(mount_point, _)| mount_point != path && mount_point.starts_with(path));
         match innermost_mount {
             Some((_, Effect::Hides)) if !(is_directory && leads_to_mount()) => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "when the container starts, a tmpfs or a generated file hides this path: use another path, or write it \
                  while the container runs",
+            )),
+            _ if !is_directory && has_mount_below() => Err(io::Error::new(
+                io::ErrorKind::ResourceBusy,
+                "device or resource busy: the container has a mount below this path, so it must be a directory",
             )),
             Some((_, Effect::Keeps(id_range))) => Ok(*id_range),
             _ => Ok(None),

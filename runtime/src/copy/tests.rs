@@ -333,6 +333,19 @@ fn upload_that_would_replace_a_directory_with_a_mount_deletes_nothing() {
 }
 
 #[test]
+fn upload_to_stopped_container_does_not_replace_the_parent_of_a_future_mount() {
+    let (from, to) = (TestDirectory::new(), TestDirectory::new());
+    fs::write(from.path("etc"), "").unwrap();
+    fs::create_dir_all(to.path("etc/kept")).unwrap();
+    // Every container gets a mount at /etc/hosts.
+    let (archive, mounts) = (packed(&from, "/etc", false), StoppedMounts::new(&to.root(), &[], &[], None));
+    let error =
+        unpack::unpack_to_container(&to.root(), "/", Placement::InPlaceOf, None, &mounts, &mut &*archive).unwrap_err();
+    assert!(error.to_string().contains("has a mount below this path"), "{error}");
+    assert_eq!(to.names("etc"), ["kept"]);
+}
+
+#[test]
 fn cp_rejects_trees_deeper_than_256_levels() {
     let from = TestDirectory::new();
     fs::create_dir_all(from.path(&"d/".repeat(LEVELS_MAX + 1))).unwrap();
