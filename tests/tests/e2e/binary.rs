@@ -56,8 +56,9 @@ fn build_script_alone_produces_static_binary() {
 
 #[test]
 fn errors_are_printed_normally_with_rust_backtrace_set() {
-    let mut command = Command::new(skep::binary().unwrap());
-    run(command.args(["pull", "UPPER"]).env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);
+    let lab = Lab::shared(1);
+    let mut command = lab.node(1).command(&["pull", "UPPER"]);
+    run(command.env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);
 }
 
 #[test]
