@@ -5,13 +5,13 @@
 //! manifest is generated from the stored blobs.
 
 use std::fs::File;
-use std::io::Read;
 
 use oci_client::manifest::{
     IMAGE_CONFIG_MEDIA_TYPE, IMAGE_LAYER_GZIP_MEDIA_TYPE, IMAGE_LAYER_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE,
     OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE,
 };
 use serde_json::{Value, json};
+use skep_common::compression::{Compression, read_prefix};
 
 use crate::digest::{Digest, ImageId};
 use crate::manifest::{Descriptor, MANIFEST_BYTES_MAX, Manifest};
@@ -144,11 +144,9 @@ fn layer_descriptor(store: &ImageStore, blob: Digest) -> Result<Option<Descripto
 }
 
 fn detect_layer_media_type(file: &mut File) -> std::io::Result<&'static str> {
-    let mut magic_bytes = Vec::new();
-    file.take(4).read_to_end(&mut magic_bytes)?;
-    Ok(match magic_bytes.as_slice() {
-        [0x1f, 0x8b, ..] => IMAGE_LAYER_GZIP_MEDIA_TYPE,
-        [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => LAYER_ZSTD_MEDIA_TYPE,
+    Ok(match Compression::detect(&read_prefix(file)?) {
+        Some(Compression::Gzip) => IMAGE_LAYER_GZIP_MEDIA_TYPE,
+        Some(Compression::Zstd) => LAYER_ZSTD_MEDIA_TYPE,
         _ => IMAGE_LAYER_MEDIA_TYPE,
     })
 }

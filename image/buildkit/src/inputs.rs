@@ -5,6 +5,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use skep_common::compression::{Compression, has_tar_magic, read_prefix};
 use skep_image::Digest;
 
 use super::directory::Directory;
@@ -18,10 +19,6 @@ const DOCKERFILE: &str = "dockerfile";
 const STDIN_ARG: &str = "-";
 /// The URL from which BuildKit fetches a context that the session uploads as one stream.
 const UPLOAD: &str = "http://buildkit-session/context";
-/// Offsets and magic numbers of tar, gzip, bzip2, xz and zstd.
-const ARCHIVE_MAGICS: [(usize, &[u8]); 5] =
-    [(257, b"ustar"), (0, b"\x1f\x8b"), (0, b"BZh"), (0, b"\xfd7zXZ\0"), (0, b"\x28\xb5\x2f\xfd")];
-const HEADER_BYTES: u64 = 512;
 
 /// The files to send, and the frontend attributes that describe them.
 #[derive(Default)]
@@ -76,12 +73,9 @@ impl BuildInputs {
 
     /// Uses stdin either as a context archive or as a Dockerfile without a context, depending on its first bytes.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
-        let mut leading_bytes = Vec::new();
-        input.by_ref().take(HEADER_BYTES).read_to_end(&mut leading_bytes).map_err(Error::Pipe)?;
-        let is_archive = ARCHIVE_MAGICS
-            .iter()
-            .any(|(offset, magic)| leading_bytes.get(*offset..).is_some_and(|rest| rest.starts_with(magic)));
-        let input = Box::new(io::Cursor::new(leading_bytes).chain(input));
+        let prefix = read_prefix(&mut input).map_err(Error::Pipe)?;
+        let is_archive = has_tar_magic(&prefix) || Compression::detect(&prefix).is_some();
+        let input = Box::new(io::Cursor::new(prefix).chain(input));
         if !is_archive {
             if file.is_some() {
                 return Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one"));

@@ -7,6 +7,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
 use flate2::bufread::MultiGzDecoder;
+use skep_common::compression::{Compression, read_prefix};
 
 use super::error::UnpackError;
 use crate::digest::{Digest, Hasher};
@@ -57,21 +58,18 @@ pub(crate) enum Decoded {
 /// Fails if the source cannot be read, or is compressed with something other than gzip or zstd.
 pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
     let mut source = BufReader::with_capacity(COMPRESSED_BUFFER_BYTES, source);
-    let mut magic_bytes = Vec::with_capacity(6);
-    source.by_ref().take(6).read_to_end(&mut magic_bytes).map_err(UnpackError::Decompress)?;
-    let source = Cursor::new(magic_bytes.clone()).chain(source);
-    match magic_bytes.as_slice() {
-        [0x1f, 0x8b, ..] => Ok((Box::new(MultiGzDecoder::new(source)), false)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+    let prefix = read_prefix(&mut source).map_err(UnpackError::Decompress)?;
+    let compression = Compression::detect(&prefix);
+    let source = Cursor::new(prefix).chain(source);
+    match compression {
+        Some(Compression::Gzip) => Ok((Box::new(MultiGzDecoder::new(source)), false)),
+        Some(Compression::Zstd) => {
             let decoder = zstd::stream::read::Decoder::with_buffer(source).map_err(UnpackError::Decompress)?;
             Ok((Box::new(decoder), false))
         }
-        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
-        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
-            Err(UnpackError::Compression { method: "bzip2" })
-        }
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => Err(UnpackError::Compression { method: "xz" }),
-        _ => Ok((Box::new(source), true)),
+        Some(Compression::Bzip2) => Err(UnpackError::Compression { method: "bzip2" }),
+        Some(Compression::Xz) => Err(UnpackError::Compression { method: "xz" }),
+        None => Ok((Box::new(source), true)),
     }
 }
 

@@ -12,6 +12,7 @@ pub mod attributes;
 #[cfg(target_os = "linux")]
 pub mod blocking;
 mod compat;
+pub mod compression;
 #[cfg(target_os = "linux")]
 pub mod confined;
 #[cfg(target_os = "linux")]

@@ -9,10 +9,10 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
-use flate2::Compression;
 use flate2::read::GzEncoder;
 use serde::Deserialize;
 use serde_json::Value;
+use skep_common::compression::{Compression, read_prefix};
 
 use super::protocol::{ClientMessage, send_content};
 use crate::message;
@@ -71,13 +71,12 @@ pub(super) fn send_layers(
 
 /// Sends a layer, and compresses it unless it is gzip or zstd already.
 fn send_layer(stream: &mut impl Write, diff_id: &str, mut layer: impl Read) -> io::Result<()> {
-    let mut magic_bytes = Vec::new();
-    layer.by_ref().take(4).read_to_end(&mut magic_bytes)?;
+    let prefix = read_prefix(&mut layer)?;
     message::send(&mut *stream, &ClientMessage::Layer(diff_id.to_owned()))?;
-    let layer = magic_bytes.as_slice().chain(layer);
-    match magic_bytes.as_slice() {
-        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => send_content(stream, layer),
-        _ => send_content(stream, GzEncoder::new(layer, Compression::new(GZIP_LEVEL))),
+    let layer = prefix.as_slice().chain(layer);
+    match Compression::detect(&prefix) {
+        Some(Compression::Gzip | Compression::Zstd) => send_content(stream, layer),
+        _ => send_content(stream, GzEncoder::new(layer, flate2::Compression::new(GZIP_LEVEL))),
     }
 }
 
@@ -175,7 +174,7 @@ mod tests {
     #[test]
     fn image_transfer_sends_only_missing_layer_from_each_archive_format() {
         let mut gzip = Vec::new();
-        GzEncoder::new(b"top".as_slice(), Compression::best()).read_to_end(&mut gzip).unwrap();
+        GzEncoder::new(b"top".as_slice(), flate2::Compression::best()).read_to_end(&mut gzip).unwrap();
         for archive in [
             archive([("1/layer.tar", b"base"), ("2/layer.tar", b""), ("3/layer.tar", b"top")]),
             archive([("blobs/sha256/a", b"base"), ("blobs/sha256/b", b"top"), ("blobs/sha256/b", b"top")]),

@@ -5,36 +5,17 @@ use std::path::Path;
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
+use skep_common::compression::{Compression, read_prefix};
 use xz4rust::{XzDecoder, XzError};
 
 /// The memory needed to decompress `xz -9` output.
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Compression {
-    Gzip,
-    Bzip2,
-    Xz,
-    Zstd,
-}
-
 /// Recognizes an archive's compression by its first bytes, and returns the whole archive with it.
 fn detect_compression<R: Read>(mut archive: R) -> io::Result<(Option<Compression>, impl BufRead + use<R>)> {
-    let mut magic = Vec::with_capacity(6);
-    archive.by_ref().take(6).read_to_end(&mut magic)?;
-    let compression = match magic.as_slice() {
-        [0x1f, 0x8b, ..] => Some(Compression::Gzip),
-        // Also check the block or end-of-stream magic: a file name in a plain tar may start with `BZh`.
-        [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72] => {
-            Some(Compression::Bzip2)
-        }
-        [0xfd, b'7', b'z', b'X', b'Z', 0] => Some(Compression::Xz),
-        // A frame, or a skippable frame.
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Compression::Zstd),
-        _ => None,
-    };
-    Ok((compression, BufReader::with_capacity(BUFFER_BYTES, Cursor::new(magic).chain(archive))))
+    let prefix = read_prefix(&mut archive)?;
+    Ok((Compression::detect(&prefix), BufReader::with_capacity(BUFFER_BYTES, Cursor::new(prefix).chain(archive))))
 }
 
 fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {

@@ -1,0 +1,86 @@
+//! Detects the compression of a tar archive from its first bytes, because media types and file names are often wrong.
+
+use std::io::{self, Read};
+use std::ops::Range;
+
+/// The position of `ustar` in a POSIX or GNU tar header.
+const TAR_MAGIC_RANGE: Range<usize> = 257..262;
+
+/// A compression format that Docker accepts for archives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Compression {
+    /// gzip (RFC 1952).
+    Gzip,
+    /// bzip2.
+    Bzip2,
+    /// xz.
+    Xz,
+    /// Zstandard (RFC 8878).
+    Zstd,
+}
+
+impl Compression {
+    /// Detects the format from the result of [`read_prefix`]. Returns `None` for uncompressed data.
+    pub fn detect(prefix: &[u8]) -> Option<Self> {
+        match prefix {
+            [0x1f, 0x8b, ..] => Some(Self::Gzip),
+            // A block, or the end of an empty stream. These bytes can also be the start of the first file name in a plain tar.
+            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
+                (!has_tar_magic(prefix)).then_some(Self::Bzip2)
+            }
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
+            // A frame, or a skippable frame.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
+            _ => None,
+        }
+    }
+}
+
+/// Reads the bytes that identify the format of a stream, or the whole stream if it is shorter.
+///
+/// # Errors
+/// The stream cannot be read.
+pub fn read_prefix(stream: &mut impl Read) -> io::Result<Vec<u8>> {
+    let mut prefix = Vec::with_capacity(TAR_MAGIC_RANGE.end);
+    stream.take(TAR_MAGIC_RANGE.end as u64).read_to_end(&mut prefix)?;
+    Ok(prefix)
+}
+
+/// Whether the result of [`read_prefix`] is the start of a POSIX or GNU tar header.
+pub fn has_tar_magic(prefix: &[u8]) -> bool {
+    prefix.get(TAR_MAGIC_RANGE) == Some(b"ustar")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn detect(mut stream: impl Read) -> Option<Compression> {
+        Compression::detect(&read_prefix(&mut stream).unwrap())
+    }
+
+    #[test]
+    fn compression_is_detected_when_magic_bytes_arrive_in_two_reads() {
+        for (magic, expected) in [
+            (&b"\x1f\x8b"[..], Some(Compression::Gzip)),
+            (b"BZh91AY&SY", Some(Compression::Bzip2)),
+            (b"\xfd7zXZ\0", Some(Compression::Xz)),
+            (b"\x28\xb5\x2f\xfd", Some(Compression::Zstd)),
+            (b"\x50\x2a\x4d\x18", Some(Compression::Zstd)),
+            (b"BZhelp", None),
+            (b"\x1f", None),
+        ] {
+            assert_eq!(detect(magic[..1].chain(&magic[1..])), expected, "{magic:?}");
+        }
+    }
+
+    #[test]
+    fn tar_whose_first_file_name_is_the_bzip2_magic_is_uncompressed() {
+        let mut header = [0; 512];
+        header[..10].copy_from_slice(b"BZh91AY&SY");
+        assert_eq!(detect(&header[..]), Some(Compression::Bzip2));
+        header[TAR_MAGIC_RANGE].copy_from_slice(b"ustar");
+        assert_eq!(detect(&header[..]), None);
+    }
+}
