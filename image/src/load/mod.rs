@@ -354,18 +354,21 @@ mod tests {
             "manifest.json": [{"Config": "config.json", "RepoTags": ["app:1"], "Layers": ["layer.tar"]}],
             "config.json": {"config": {"Cmd": ["x"]}, "rootfs": {"type": "layers", "diff_ids": [Digest::of(&layer)]}},
         });
-        let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let store = ImageStore::open(directory.path()).unwrap();
-        let load = |documents: &Value| {
+        let count_loaded_images = |documents: &Value| {
+            // A shared store would grow with each case, so that listing it would make the run time quadratic.
+            let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+            let store = ImageStore::open(directory.path()).unwrap();
             let documents = documents.as_object().into_iter().flatten();
             let documents = documents.map(|(name, document)| (name.as_str(), document.to_string().into_bytes()));
-            load(&store, archive(documents.chain([("layer.tar", layer.clone())])).as_slice(), None, None, &NoProgress)
-        };
-        assert_eq!(load(&valid).unwrap().len(), 1);
-        skep_test_support::fuzz_json::each(&valid, |documents| {
-            let loaded = load(&documents).unwrap_or_default();
+            let archive = archive(documents.chain([("layer.tar", layer.clone())]));
+            let loaded = load(&store, archive.as_slice(), None, None, &NoProgress).unwrap_or_default();
             let stored = store.list().unwrap();
             assert!(loaded.iter().all(|image| stored.iter().any(|stored| stored.id == image.id)), "{loaded:?}");
+            loaded.len()
+        };
+        assert_eq!(count_loaded_images(&valid), 1);
+        skep_test_support::fuzz_json::each(&valid, |documents| {
+            count_loaded_images(&documents);
         });
     }
 }
