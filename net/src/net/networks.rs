@@ -41,10 +41,27 @@ impl Net {
     /// [`Error::NetworkPredefined`] for a built-in network, [`Error::NetworkInUse`] if the network is still in use, or
     /// [`Error::NetworkNotFound`] if no network matches `name`.
     pub fn remove_network(&self, name: &str) -> Result<NetworkDefinition> {
-        self.in_host_netns(|| self.remove_network_in_current_netns(name))
+        self.remove_network_unless_needed(name, |_| None)
     }
 
-    fn remove_network_in_current_netns(&self, name: &str) -> Result<NetworkDefinition> {
+    /// Like [`Self::remove_network`], but keeps the network if `find_container` names a disconnected container that needs it. That
+    /// function runs with the network lock held, so that no container connects or disconnects meanwhile.
+    ///
+    /// # Errors
+    /// The same errors as [`Self::remove_network`].
+    pub fn remove_network_unless_needed(
+        &self,
+        name: &str,
+        find_container: impl FnOnce(&NetworkDefinition) -> Option<String> + Send,
+    ) -> Result<NetworkDefinition> {
+        self.in_host_netns(|| self.remove_network_in_current_netns(name, find_container))
+    }
+
+    fn remove_network_in_current_netns(
+        &self,
+        name: &str,
+        find_container: impl FnOnce(&NetworkDefinition) -> Option<String>,
+    ) -> Result<NetworkDefinition> {
         let lock = self.paths.acquire_lock()?;
         let mut state = self.load_state()?;
         let definition = self.networks.get(name)?;
@@ -58,6 +75,9 @@ impl Net {
             return Err(Error::NetworkInUse { name: definition.name, users: dependent_description });
         }
         require_network_unused(&state, &definition)?;
+        if let Some(container) = find_container(&definition) {
+            return Err(Error::NetworkInUse { name: definition.name, users: container });
+        }
         state.networks.remove(&definition.id);
         if let Some(link) = host_link_to_remove(&state, &definition) {
             self.remove_host_link(&state, &link)?;

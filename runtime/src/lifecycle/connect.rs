@@ -1,9 +1,9 @@
-//! Connects existing containers to networks and disconnects them, whether they are running or not.
+//! Connects existing containers to networks and disconnects them, whether they are running or not. Also removes unused networks.
 //!
 //! The kernel is changed first and the container's stored configuration last, so that repeating the command completes a change that was
 //! killed in between.
 
-use skep_net::{DnsPorts, Endpoint, Sandbox, SandboxId};
+use skep_net::{DnsPorts, Endpoint, NetworkDefinition, Sandbox, SandboxId};
 
 use crate::error::{Error, Result};
 use crate::files;
@@ -15,6 +15,32 @@ use crate::runtime::Runtime;
 use crate::streams::control::Request;
 
 impl Runtime {
+    /// Removes a local network, unless a container is connected to it or is disconnected only because it is being restarted.
+    ///
+    /// # Errors
+    /// The errors of [`skep_net::Net::remove_network`], or the containers cannot be listed.
+    pub fn remove_network(&self, name_or_id: &str) -> Result<NetworkDefinition> {
+        let container_ids = self.all_container_ids()?;
+        let find_restarting_container = |network: &NetworkDefinition| {
+            let is_on_network = |endpoint: &EndpointConfig| {
+                self.endpoint_network_id(endpoint) == network.id.as_str()
+                    || endpoint.local_name.as_ref() == Some(&network.name)
+            };
+            container_ids.iter().filter(|id| self.container_paths(id).is_being_restarted()).find_map(|id| {
+                match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
+                    Ok(record) => record
+                        .filter(|record| record.config.endpoints.iter().any(is_on_network))
+                        .map(|record| record.name),
+                    // The container's networks are unknown, so keep this one.
+                    Err(_) => Some(id.clone()),
+                }
+            })
+        };
+        let network = self.net().remove_network_unless_needed(name_or_id, find_restarting_container)?;
+        self.journal().network("destroy", &network);
+        Ok(network)
+    }
+
     /// Connects a container to another network. A running container is connected by the time this returns.
     ///
     /// # Errors

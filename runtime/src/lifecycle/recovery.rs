@@ -524,7 +524,7 @@ impl Runtime {
     }
 
     /// Whether the container is recorded as running and its shim is alive.
-    pub(crate) fn is_running_with_live_shim(&self, id: &str) -> bool {
+    fn is_running_with_live_shim(&self, id: &str) -> bool {
         let state = self.load_container_state(id).ok().flatten().unwrap_or_default();
         state.status.is_active() && state.shim.is_some_and(|shim| shim.is_alive())
     }

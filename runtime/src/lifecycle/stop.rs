@@ -1,6 +1,5 @@
 //! Requests to a container's shim: stop, kill, restart, pause, wait, resize and update.
 
-use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixStream;
@@ -264,7 +263,7 @@ impl Runtime {
     }
 
     /// Protects a container between a stop and a start, until the lock is dropped. Meanwhile, only a forced removal deletes it, and
-    /// a prune keeps its networks. If the caller is killed while a `--rm` container is stopped, the next command removes the container.
+    /// its local networks cannot be removed. If the caller is killed while a `--rm` container is stopped, the next command removes it.
     ///
     /// # Errors
     /// The container does not exist, its lock file cannot be created, or skep 0.1.0 started it with `--rm`.
@@ -284,21 +283,6 @@ impl Runtime {
             true => Error::NoSuchContainer(record.name.clone()),
             false => error.into(),
         })
-    }
-
-    /// The local networks of the containers that are running or being restarted. The latter are briefly disconnected.
-    ///
-    /// # Errors
-    /// The containers cannot be listed.
-    pub fn local_networks_in_use(&self) -> Result<BTreeSet<String>> {
-        let mut records = self.load_all_records()?;
-        records.retain(|record| {
-            let paths = self.container_paths(&record.id);
-            // Check the lock on both sides of the state, because a restart may begin or end between two checks.
-            paths.is_being_restarted() || self.is_running_with_live_shim(&record.id) || paths.is_being_restarted()
-        });
-        let endpoints = records.into_iter().flat_map(|record| record.config.endpoints);
-        Ok(endpoints.filter(|endpoint| !endpoint.overlay).map(|endpoint| endpoint.network).collect())
     }
 
     /// Freezes all processes of a container.

@@ -84,9 +84,12 @@ impl Engine {
             Ok(network)
                 if !self.is_in_swarm() || (super::is_unambiguously_local(&network, name) && !network.is_swarms) =>
             {
-                let removed_network = runtime.net().remove_network(network.id.as_str())?;
-                runtime.journal().network("destroy", &removed_network);
-                Ok(true)
+                match runtime.remove_network(network.id.as_str()) {
+                    Ok(_) => Ok(true),
+                    // Users of the library match on this variant.
+                    Err(skep_runtime::Error::Network(error)) => Err(Error::Network(*error)),
+                    Err(error) => Err(error.into()),
+                }
             }
             Ok(_) => Ok(false),
             Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })
@@ -121,8 +124,6 @@ impl Engine {
     pub async fn prune_networks(&self, request: &PruneNetworks) -> Result<PrunedNetworks> {
         let created_before = request.parse_until_filter()?;
         let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
-        let engine = self.clone();
-        let entries = run_blocking(move || engine.without_local_networks_in_use(entries)).await?;
         let mut pruned_networks = PrunedNetworks { networks_deleted: Vec::new(), missing: swarm_error };
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, created_before)) {
             // Removal fails for a network that is in use, which is then skipped.
@@ -146,7 +147,6 @@ impl Engine {
         if self.is_in_swarm() {
             return Ok(None);
         }
-        let entries = self.without_local_networks_in_use(entries)?;
         let mut pruned_networks = PrunedNetworks::default();
         for Entry { network, .. } in entries.into_iter().filter(|entry| request.matches(entry, created_before)) {
             if self.remove_network_blocking(&network.id).is_ok() {
@@ -155,13 +155,6 @@ impl Engine {
         }
         self.log_network_prune_event()?;
         Ok(Some(pruned_networks))
-    }
-
-    /// The removal itself would not notice a container that is being restarted, because that has no endpoint.
-    fn without_local_networks_in_use(&self, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
-        let in_use = self.runtime()?.local_networks_in_use()?;
-        entries.retain(|Entry { network, .. }| !in_use.contains(&network.name) && !in_use.contains(&network.id));
-        Ok(entries)
     }
 
     fn log_network_prune_event(&self) -> Result<()> {

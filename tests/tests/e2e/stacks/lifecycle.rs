@@ -54,6 +54,7 @@ fn prune_keeps_a_restarting_container_and_its_network() {
         while !restarts.is_finished() {
             assert!(!project.line("container prune -f").contains("Deleted"));
             assert_eq!(project.line("network prune -f"), "");
+            assert!(project.stderr("network rm pruned_default", 1).contains("active endpoints (pruned-app-1)"));
         }
     });
     project.line("exec pruned-app-1 ls /kept");
