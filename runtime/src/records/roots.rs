@@ -255,7 +255,14 @@ impl ContainerPaths {
 
     /// Whether a `restart` of this container is in progress.
     pub(crate) fn is_being_restarted(&self) -> bool {
-        files::FileLock::may_be_held(&self.restart_lock())
+        let path = self.restart_lock();
+        if matches!(path.try_exists(), Ok(false)) {
+            return false;
+        }
+        // A check takes the restart lock for an instant. Serialize the checks, so that one does not mistake another for a restart.
+        // If that fails, the result can only err toward keeping the container.
+        let _check_lock = files::FileLock::directory(&self.directory);
+        files::FileLock::may_be_held(&path)
     }
 
     pub(crate) fn health_file(&self) -> PathBuf {
@@ -358,6 +365,20 @@ mod tests {
             let refusal = roots.ensure_owned_directories().unwrap_err().to_string();
             assert!(refusal.ends_with(&format!("another user: choose a {flag} of your own")), "{refusal}");
         }
+    }
+
+    #[test]
+    fn concurrent_restart_checks_do_not_mistake_each_other_for_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ContainerPaths { directory: directory.path().to_owned(), run: PathBuf::new(), id: "c".to_owned() };
+        let restart_lock = files::FileLock::shared(&paths.restart_lock()).unwrap();
+        assert!(paths.is_being_restarted());
+        drop(restart_lock);
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| assert!((0..5000).all(|_| !paths.is_being_restarted())));
+            }
+        });
     }
 
     #[test]
