@@ -51,7 +51,7 @@ pub use digest::{Digest, ImageId};
 pub use download::download;
 pub use environment::Environment;
 pub use export::{ManifestSummary, export_manifest_summary};
-pub use load::{IncomingImage, LayoutDirectory, LoadError, Loaded, load};
+pub use load::{IncomingImage, LayoutDirectory, LoadError, Loaded, load, load_stream};
 pub use manifest::{LAYERS_MAX, ManifestError};
 pub use peer_source::{
     OwnImage, image_platforms, list_local_only_images, open_blob_for_peer, pin_image_to_digest, pin_tag_to_digest,

@@ -21,7 +21,7 @@ pub use error::LoadError;
 pub use incoming::IncomingImage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufReader, Read};
+use std::io::{self, BufReader, Read};
 
 use serde::Deserialize;
 
@@ -32,7 +32,7 @@ use crate::platform::Platform;
 use crate::pull::Progress;
 use crate::reference::Reference;
 use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
-use crate::unpack::decompress;
+use crate::unpack::{UnpackError, decompress};
 use contents::{ArchiveContents, ArchiveReader, BLOBS, Layer, digest_from_name};
 
 pub(crate) use contents::blob_name;
@@ -92,13 +92,36 @@ pub fn load(
     names: Option<&[Reference]>,
     progress: &dyn Progress,
 ) -> Result<Vec<Loaded>, LoadError> {
+    load_stream(store, archive, false, platform, names, progress)
+}
+
+/// Like [`load`], for a stream that may be the output of the caller's own decompressor. If it is, set `is_decompressed`: the stream is
+/// then read to its end, where the decompressor verifies the checksum.
+///
+/// # Errors
+/// The same errors as [`load`].
+pub fn load_stream(
+    store: &ImageStore,
+    archive: impl Read,
+    is_decompressed: bool,
+    platform: Option<&Platform>,
+    names: Option<&[Reference]>,
+    progress: &dyn Progress,
+) -> Result<Vec<Loaded>, LoadError> {
     store.remove_stale_work_dirs()?;
     let work_dir = store.create_work_dir()?;
     let layers_by_blob = store.layers_by_blob()?;
     let mut reader =
         ArchiveReader { store, work: &work_dir, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
-    let (archive, _) = decompress(archive).map_err(LoadError::Archive)?;
-    let archive_contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, archive))?;
+    let (mut archive, is_plain) = decompress(archive).map_err(LoadError::Archive)?;
+    let archive_contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, &mut archive))?;
+    if is_decompressed || !is_plain {
+        // No digest covers the image names, so only the checksum after the last file can show that they are damaged.
+        io::copy(&mut archive, &mut io::sink()).map_err(|error| {
+            let reason = format!("{error}: copy the archive again, or decompress it first if other data follows it");
+            LoadError::Archive(UnpackError::Decompress(io::Error::new(error.kind(), reason)))
+        })?;
+    }
     let gc_roots = reader.gc_roots;
     let mut archive_images = ImageFinder { contents: archive_contents, platform }.find_images()?;
     if let Some(filter) = names {

@@ -91,6 +91,36 @@ fn image_imported_from_an_empty_file_can_be_saved_and_loaded() {
 }
 
 #[test]
+fn load_and_imports_reject_a_gzip_archive_with_a_wrong_or_missing_checksum() {
+    use std::io::Read;
+
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let path = lab.directory().join("archive").display().to_string();
+    std::fs::write(&path, "").unwrap();
+    node.skep(&["import", &path, "app"]).ok();
+    node.skep(&["save", "-o", &path, "app"]).ok();
+    node.skep(&["rmi", "app"]).ok();
+    let mut gzip = Vec::new();
+    flate2::read::GzEncoder::new(std::fs::File::open(&path).unwrap(), flate2::Compression::fast())
+        .read_to_end(&mut gzip)
+        .unwrap();
+    let checksum_offset = gzip.len() - 8;
+    let mut wrong_checksum = gzip.clone();
+    wrong_checksum[checksum_offset] ^= 1;
+    for (damaged, reasons) in [(&wrong_checksum[..], &["checksum"][..]), (&gzip[..checksum_offset], &[])] {
+        std::fs::write(&path, damaged).unwrap();
+        node.skep(&["load", "-i", &path]).fails_saying(1, &["copy the archive again"]);
+        node.skep(&["import", &path, "app"]).fails_saying(1, reasons);
+        node.skep(&["volume", "import", "data", &path]).fails_saying(1, reasons);
+        assert_eq!(node.skep(&["images", "-q", "app"]).ok(), "");
+    }
+    // bsdtar pads its output with zeros.
+    std::fs::write(&path, [gzip, vec![0; 512]].concat()).unwrap();
+    assert!(node.skep(&["load", "-i", &path]).ok().contains("Loaded image: app:latest"));
+}
+
+#[test]
 fn image_history_lists_one_row_per_layer() {
     let lab = Lab::shared(1);
     let node = lab.node(1);

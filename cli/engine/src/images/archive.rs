@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use skep_image::{Digest, Loaded, Progress, Reference, SavedImage};
 
 use super::PlatformChoice;
-use super::compressed::decompress_bzip2_or_xz;
+use super::compressed::decompress_if_compressed;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -76,9 +76,10 @@ impl Engine {
     ) -> Result<Vec<Loaded>> {
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         let runtime = self.runtime()?;
-        let archive = decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?;
+        let (archive, is_decompressed) = decompress_if_compressed(archive).map_err(Error::Pipe)?;
         let names = request.names.as_deref();
-        let loaded_images = skep_image::load(runtime.images(), archive, platform.0.as_ref(), names, progress)?;
+        let loaded_images =
+            skep_image::load_stream(runtime.images(), archive, is_decompressed, platform.0.as_ref(), names, progress)?;
         for Loaded { id, .. } in &loaded_images {
             // The image may have been removed meanwhile.
             if let Ok(image) = runtime.images().image(id) {

@@ -43,8 +43,13 @@ pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<
 /// # Errors
 /// The archive cannot be read.
 pub fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    Ok(decompress_if_compressed(archive)?.0)
+}
+
+/// Like [`decompress_archive`], but also returns whether the archive was compressed.
+pub(super) fn decompress_if_compressed<'a>(archive: impl Read + 'a) -> io::Result<(Box<dyn Read + 'a>, bool)> {
     let (compression, archive) = detect_compression(archive)?;
-    decoder(compression, archive)
+    Ok((decoder(compression, archive)?, compression.is_some()))
 }
 
 /// Like [`decompress_archive`], but verifies a compressed archive before it returns any of its data, so that damaged files replace
@@ -155,6 +160,7 @@ fn xz_to_io_error(error: XzError) -> io::Error {
         XzError::DictionaryTooLarge(bytes) => {
             format!("xz needs {bytes} bytes of memory for it: compress it with xz -9 at most")
         }
+        XzError::Sha256NotSupported => "xz with --check=sha256 is not supported: decompress it first".to_owned(),
         error => format!("invalid xz data: {error}"),
     };
     io::Error::new(io::ErrorKind::InvalidData, reason)
