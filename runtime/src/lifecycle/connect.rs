@@ -22,10 +22,7 @@ impl Runtime {
     pub fn remove_network(&self, name_or_id: &str) -> Result<NetworkDefinition> {
         let container_ids = self.all_container_ids()?;
         let find_restarting_container = |network: &NetworkDefinition| {
-            let is_on_network = |endpoint: &EndpointConfig| {
-                self.endpoint_network_id(endpoint) == network.id.as_str()
-                    || endpoint.local_name.as_ref() == Some(&network.name)
-            };
+            let is_on_network = |endpoint: &EndpointConfig| self.endpoint_network_id(endpoint) == network.id.as_str();
             container_ids.iter().filter(|id| self.container_paths(id).is_being_restarted()).find_map(|id| {
                 match files::load_json::<ContainerRecord>(&self.container_paths(id).config_file()) {
                     Ok(record) => record
@@ -111,11 +108,16 @@ impl Runtime {
         })
     }
 
-    /// Records the name of a local network that is given by its ID or an ID prefix.
+    /// Records the name and the full ID of a local network that is given by its ID or an ID prefix. At a later start, the prefix could
+    /// match another network.
     pub(crate) fn record_network_name(&self, endpoint: &mut EndpointConfig) {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
-            let name = self.net().networks().get(&endpoint.network).ok().map(|network| network.name);
-            endpoint.local_name = name.filter(|name| *name != endpoint.network);
+            let network = self.net().networks().get(&endpoint.network).ok();
+            let network = network.filter(|network| network.name != endpoint.network);
+            if let Some(network) = &network {
+                endpoint.network = network.id.to_string();
+            }
+            endpoint.local_name = network.map(|network| network.name);
             // Container links identify the default bridge by its name.
             if let Some(name) = endpoint.local_name.take_if(|name| name == "bridge") {
                 endpoint.network = name;

@@ -254,6 +254,22 @@ fn services_run_on_host_and_bridge_networks() {
 }
 
 #[test]
+fn container_keeps_its_network_when_the_id_prefix_later_names_another_network() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let network_id = node.skep(&["network", "create", "--internal", "--subnet", "10.91.0.0/24", "backend"]).ok();
+    let prefix = &network_id[..12];
+    node.skep(&["create", "--name", "created", "--network", prefix, "busybox", "ip", "address"]).ok();
+    node.skep(&["create", "--name", "connected", "busybox", "ip", "address"]).ok();
+    node.skep(&["network", "connect", prefix, "connected"]).ok();
+    node.skep(&["network", "create", "--subnet", "10.92.0.0/24", prefix]).ok();
+    for container in ["created", "connected"] {
+        let addresses = node.skep(&["start", "-a", container]).ok();
+        assert!(addresses.contains("10.91.0.") && !addresses.contains("10.92.0."), "{addresses}");
+    }
+}
+
+#[test]
 fn network_name_takes_precedence_over_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
