@@ -231,7 +231,8 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     } else if !prompt_confirmation(&message)? {
         return Ok(0);
     }
-    let options = RemoveContainer { force: args.force, volumes: args.volumes };
+    // `--force` only skips the prompt. A container that has started since it was listed, or is being restarted, must stay.
+    let options = RemoveContainer { force: false, volumes: args.volumes };
     context::block_on(async {
         for project_container in &containers {
             node.engine().remove_member(&project, project_container, options, &print_progress).await?;

@@ -55,6 +55,7 @@ fn prune_keeps_a_restarting_container_and_its_network() {
             assert!(!project.line("container prune -f").contains("Deleted"));
             assert_eq!(project.line("network prune -f"), "");
             assert!(project.stderr("network rm pruned_default", 1).contains("active endpoints (pruned-app-1)"));
+            assert!(!project.run(&["compose", "rm", "-f"]).stderr.contains("Removed"));
         }
     });
     project.line("exec pruned-app-1 ls /kept");
