@@ -7,6 +7,7 @@ use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
 use skep_common::compression::{Compression, read_prefix};
 use xz4rust::{XzDecoder, XzError};
+use zstd::stream::read::Decoder as ZstdDecoder;
 
 /// The memory needed to decompress `xz -9` output.
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
@@ -20,10 +21,20 @@ fn detect_compression<R: Read>(mut archive: R) -> io::Result<(Option<Compression
 
 fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
     Ok(match compression {
-        Some(Compression::Gzip) => Box::new(Concatenated::new(archive, GzDecoder::new, GzDecoder::into_inner)),
-        Some(Compression::Bzip2) => Box::new(Concatenated::new(archive, BzDecoder::new, BzDecoder::into_inner)),
-        Some(Compression::Xz) => Box::new(Concatenated::new(archive, XzReader::new, |reader| reader.source)),
-        Some(Compression::Zstd) => skep_image::decompress(archive).map_err(io::Error::other)?.0,
+        Some(Compression::Gzip) => {
+            Box::new(Concatenated::new(archive, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner)?)
+        }
+        Some(Compression::Bzip2) => {
+            Box::new(Concatenated::new(archive, |source| Ok(BzDecoder::new(source)), BzDecoder::into_inner)?)
+        }
+        Some(Compression::Xz) => {
+            Box::new(Concatenated::new(archive, |source| Ok(XzReader::new(source)), |reader| reader.source)?)
+        }
+        Some(Compression::Zstd) => Box::new(Concatenated::new(
+            archive,
+            |source| ZstdDecoder::with_buffer(source).map(ZstdDecoder::single_frame),
+            ZstdDecoder::finish,
+        )?),
         None => Box::new(archive),
     })
 }
@@ -86,13 +97,13 @@ pub fn decompress_verified_archive<'a>(archive: impl Read + 'a, spool_dir: &Path
 struct Concatenated<R, D> {
     /// The decoder of the current stream; `None` at the end of the input.
     decoder: Option<D>,
-    new_decoder: fn(R) -> D,
+    new_decoder: fn(R) -> io::Result<D>,
     into_source: fn(D) -> R,
 }
 
 impl<R, D> Concatenated<R, D> {
-    fn new(source: R, new_decoder: fn(R) -> D, into_source: fn(D) -> R) -> Self {
-        Self { decoder: Some(new_decoder(source)), new_decoder, into_source }
+    fn new(source: R, new_decoder: fn(R) -> io::Result<D>, into_source: fn(D) -> R) -> io::Result<Self> {
+        Ok(Self { decoder: Some(new_decoder(source)?), new_decoder, into_source })
     }
 }
 
@@ -106,7 +117,7 @@ impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
             if let Some(mut source) = self.decoder.take().map(self.into_source)
                 && skip_zeros(&mut source)?
             {
-                self.decoder = Some((self.new_decoder)(source));
+                self.decoder = Some((self.new_decoder)(source)?);
             }
         }
         Ok(0)
@@ -205,6 +216,16 @@ mod tests {
             let mut bytes = Vec::new();
             decompress_archive(stream).unwrap().read_to_end(&mut bytes).unwrap();
             assert_eq!(bytes, b"skep\n");
+        }
+    }
+
+    #[test]
+    fn zstd_archive_may_have_skippable_frames_and_padding_but_no_truncated_frame() {
+        let read = |parts: &[&[u8]]| io::read_to_string(decompress_archive(Cursor::new(parts.concat())).unwrap());
+        let skippable_frame = b"\x50\x2a\x4d\x18\x01\0\0\0x";
+        assert_eq!(read(&[skippable_frame, ZSTD, skippable_frame, ZSTD, &[0; 512]]).unwrap(), "skep\nskep\n");
+        for length in 1..ZSTD.len() {
+            assert!(read(&[ZSTD, &ZSTD[..length]]).is_err(), "{length}");
         }
     }
 
