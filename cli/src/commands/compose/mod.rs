@@ -234,10 +234,19 @@ fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args: &Remove) -
     // `--force` only skips the prompt. A container that has started since it was listed, or is being restarted, must stay.
     let options = RemoveContainer { force: false, volumes: args.volumes };
     context::block_on(async {
-        for project_container in &containers {
-            node.engine().remove_member(&project, project_container, options, &print_progress).await?;
+        let mut exit_code = 0;
+        for member in &containers {
+            match node.engine().remove_member(&project, member, options, &print_progress).await {
+                Err(skep_engine::Error::Runtime(skep_runtime::Error::RemoveRunning(name))) => {
+                    eprintln!(
+                        "Error: container {name} has started or is being restarted: stop it before you remove it"
+                    );
+                    exit_code = 1;
+                }
+                removal_result => removal_result?,
+            }
         }
-        Ok(0)
+        Ok(exit_code)
     })
 }
 
