@@ -48,6 +48,15 @@ impl Runtime {
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
             self.restore_legacy_links(record, &mut endpoint)?;
             let network = self.endpoint_network_id(&endpoint);
+            // Drop the endpoint of a removed network that had the same name, because the container cannot start with it.
+            let network_name = endpoint.local_name.as_ref().unwrap_or(&endpoint.network);
+            endpoints.retain(|other| {
+                other.local_name.as_ref() != Some(network_name)
+                    || !matches!(
+                        self.net().networks().get(&other.network),
+                        Err(skep_net::Error::NetworkNotFound { .. })
+                    )
+            });
             if let Some(existing_endpoint) =
                 endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network)
             {

@@ -270,6 +270,18 @@ fn container_keeps_its_network_when_the_id_prefix_later_names_another_network() 
 }
 
 #[test]
+fn stopped_container_starts_after_it_is_connected_to_its_recreated_network() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let network_id = node.skep(&["network", "create", "backend"]).ok();
+    node.skep(&["create", "--name", "app", "--network", &network_id, "busybox", "ip", "address"]).ok();
+    node.skep(&["network", "rm", "backend"]).ok();
+    node.skep(&["network", "create", "--subnet", "10.91.0.0/24", "backend"]).ok();
+    node.skep(&["network", "connect", "backend", "app"]).ok();
+    assert!(node.skep(&["start", "-a", "app"]).ok().contains("10.91.0."));
+}
+
+#[test]
 fn network_name_takes_precedence_over_id_prefix() {
     let lab = Lab::new(1).unwrap();
     let one = lab.node(1);
