@@ -1,7 +1,6 @@
 //! Runs every command of docs/backups.md as it is written, and checks its effect on the data.
 
 use std::fs;
-use std::time::UNIX_EPOCH;
 
 use skep_tests::images::databases;
 use skep_tests::s3::CREDENTIALS;
@@ -32,12 +31,6 @@ fn follow_the_page(lab: &Lab, storage: &str) {
     page = page.replace("/mnt/backups", lab.directory().join("backups").to_str().unwrap());
     for (name, value) in CREDENTIALS {
         page = page.replace(&format!("{name}=…"), &format!("{name}={value}"));
-    }
-    // A scheduled run during the test would change which snapshot is the latest.
-    let distant_hour = (UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24;
-    for schedule in ["0 * * * *", "0 3 * * *", "0 5 * * 0"] {
-        assert!(page.contains(schedule), "the page no longer has {schedule}");
-        page = page.replace(schedule, &format!("30 {distant_hour} * * *"));
     }
     let mut sections = page.split("\n#").filter(|section| section.contains("```console"));
     let mut follow = |heading: &str| {

@@ -3,21 +3,48 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use regex::Regex;
 use skep_tests::{Lab, manual, program, skep};
 
 pub(crate) fn repository() -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).canonicalize().unwrap()
 }
 
-/// A page of the manual, with the addresses of the lab's nodes.
+/// A page of the manual, with the addresses of the lab's nodes and with schedules that are not due during a test.
 pub(crate) fn read_page(lab: &Lab, path: &str) -> String {
     let mut page = fs::read_to_string(repository().join(path)).unwrap();
     for (index, node) in lab.nodes.iter().enumerate() {
         page = page.replace(&format!("10.0.0.1{}", index + 1), &node.address.to_string());
     }
-    page
+    postpone_schedules(&page, UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 % 24)
+}
+
+/// Moves each cron schedule half a day away, because a scheduled run would change the latest snapshot or a job's history.
+fn postpone_schedules(page: &str, current_hour: u64) -> String {
+    let schedule = Regex::new(r"[0-9*]+ [0-9*]+ \* \* [0-9*]").unwrap();
+    schedule.replace_all(page, format!("30 {} * * *", (current_hour + 12) % 24)).into_owned()
+}
+
+#[test]
+fn every_schedule_in_the_guides_is_replaced_once_at_any_hour() {
+    for path in ["docs/backups.md", "docs/services.md"] {
+        let page = fs::read_to_string(repository().join(path)).unwrap();
+        for hour in 0..24 {
+            let mut expected = page.clone();
+            for schedule in ["0 * * * *", "0 3 * * *", "0 5 * * 0"] {
+                expected = expected.replace(schedule, "<schedule>");
+            }
+            assert!(expected != page && !expected.contains("* *"), "{path} has other schedules");
+            let actual = postpone_schedules(&page, hour);
+            assert_eq!(
+                actual.replace(&format!("30 {} * * *", (hour + 12) % 24), "<schedule>"),
+                expected,
+                "at {hour}:00"
+            );
+        }
+    }
 }
 
 #[test]
