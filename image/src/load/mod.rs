@@ -32,7 +32,7 @@ use crate::platform::Platform;
 use crate::pull::Progress;
 use crate::reference::Reference;
 use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
-use crate::unpack::{UnpackError, decompress};
+use crate::unpack::{UnpackError, ZeroPadding, decompress_with};
 use contents::{ArchiveContents, ArchiveReader, BLOBS, Layer, digest_from_name};
 
 pub(crate) use contents::blob_name;
@@ -113,7 +113,7 @@ pub fn load_stream(
     let layers_by_blob = store.layers_by_blob()?;
     let mut reader =
         ArchiveReader { store, work: &work_dir, progress, gc_roots: GcRoots::default(), layers_by_blob, staged: 0 };
-    let (mut archive, is_plain) = decompress(archive).map_err(LoadError::Archive)?;
+    let (mut archive, is_plain) = decompress_with(archive, ZeroPadding::Allowed).map_err(LoadError::Archive)?;
     let archive_contents = reader.read_archive(BufReader::with_capacity(BUFFER_BYTES, &mut archive))?;
     if is_decompressed || !is_plain {
         // No digest covers the image names, so only the checksum after the last file can show that they are damaged.

@@ -6,8 +6,9 @@
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 
-use flate2::bufread::MultiGzDecoder;
-use skep_common::compression::{Compression, read_prefix};
+use flate2::bufread::{GzDecoder, MultiGzDecoder};
+use skep_common::compression::{Compression, Concatenated, read_prefix};
+use zstd::stream::read::Decoder as ZstdDecoder;
 
 use super::error::UnpackError;
 use crate::digest::{Digest, Hasher};
@@ -57,14 +58,40 @@ pub(crate) enum Decoded {
 /// # Errors
 /// Fails if the source cannot be read, or is compressed with something other than gzip or zstd.
 pub fn decompress<'a>(source: impl Read + 'a) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
+    decompress_with(source, ZeroPadding::Rejected)
+}
+
+/// Whether zeros may follow a compressed stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ZeroPadding {
+    /// For an archive of images, which bsdtar or a tape drive may have padded.
+    Allowed,
+    /// For a layer, because it is stored and pushed as it was received.
+    Rejected,
+}
+
+/// Like [`decompress`], with a choice of padding.
+pub(crate) fn decompress_with<'a>(
+    source: impl Read + 'a,
+    padding: ZeroPadding,
+) -> Result<(Box<dyn Read + 'a>, bool), UnpackError> {
     let mut source = BufReader::with_capacity(COMPRESSED_BUFFER_BYTES, source);
     let prefix = read_prefix(&mut source).map_err(UnpackError::Decompress)?;
     let compression = Compression::detect(&prefix);
     let source = Cursor::new(prefix).chain(source);
     match compression {
+        Some(Compression::Gzip) if padding == ZeroPadding::Allowed => {
+            let decoder = Concatenated::new(source, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner);
+            Ok((Box::new(decoder.map_err(UnpackError::Decompress)?), false))
+        }
+        Some(Compression::Zstd) if padding == ZeroPadding::Allowed => {
+            let new_decoder = |source| ZstdDecoder::with_buffer(source).map(ZstdDecoder::single_frame);
+            let decoder = Concatenated::new(source, new_decoder, ZstdDecoder::finish);
+            Ok((Box::new(decoder.map_err(UnpackError::Decompress)?), false))
+        }
         Some(Compression::Gzip) => Ok((Box::new(MultiGzDecoder::new(source)), false)),
         Some(Compression::Zstd) => {
-            let decoder = zstd::stream::read::Decoder::with_buffer(source).map_err(UnpackError::Decompress)?;
+            let decoder = ZstdDecoder::with_buffer(source).map_err(UnpackError::Decompress)?;
             Ok((Box::new(decoder), false))
         }
         Some(Compression::Bzip2) => Err(UnpackError::Compression { method: "bzip2" }),

@@ -22,7 +22,9 @@ mod write;
 pub use decompress::decompress;
 pub use error::UnpackError;
 
-pub(crate) use decompress::{ChunkReader, Decoded, chunk_channel, decompress_into_channel};
+pub(crate) use decompress::{
+    ChunkReader, Decoded, ZeroPadding, chunk_channel, decompress_into_channel, decompress_with,
+};
 pub(crate) use files::{ArchiveFiles, ListedFile, is_archive};
 pub(crate) use write::unpack;
 

@@ -88,6 +88,18 @@ fn legacy_docker_archive_loads_plain_gzip_or_zstd() {
 }
 
 #[test]
+fn compressed_archive_loads_with_zero_padding_but_not_with_other_trailing_data() {
+    let archive = old_archive("amd64");
+    for bytes in [gzip(&archive), zstd::stream::encode_all(archive.as_slice(), 1).unwrap()] {
+        let store = store();
+        assert!(read(&store, &[bytes.as_slice(), &[0; 512], &[1; 512]].concat()).is_err());
+        assert!(store.store.resolve("other:2").is_err());
+        let loaded = read(&store, &[bytes.as_slice(), &[0; 10_240]].concat()).unwrap();
+        assert_eq!(store.store.resolve("other:2").unwrap().id, loaded[0].id);
+    }
+}
+
+#[test]
 fn image_round_trips_through_save_and_load() {
     let (one, other) = (store(), store());
     let id = read(&one, &old_archive("amd64")).unwrap()[0].id;

@@ -1,6 +1,7 @@
-//! Detects the compression of a tar archive from its first bytes, because media types and file names are often wrong.
+//! Detects the compression of a tar archive from its first bytes, because media types and file names are often wrong. Also joins the
+//! compressed streams of an archive.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::ops::Range;
 
 /// The position of `ustar` in a POSIX or GNU tar header.
@@ -49,6 +50,53 @@ pub fn read_prefix(stream: &mut impl Read) -> io::Result<Vec<u8>> {
 /// Whether the result of [`read_prefix`] is the start of a POSIX or GNU tar header.
 pub fn has_tar_magic(prefix: &[u8]) -> bool {
     prefix.get(TAR_MAGIC_RANGE) == Some(b"ustar")
+}
+
+/// Decompresses one stream after another. Zeros may follow each stream: xz allows them, and bsdtar pads its output with them.
+#[derive(Debug)]
+pub struct Concatenated<R, D> {
+    /// The decoder of the current stream; `None` at the end of the input.
+    decoder: Option<D>,
+    new_decoder: fn(R) -> io::Result<D>,
+    into_source: fn(D) -> R,
+}
+
+impl<R, D> Concatenated<R, D> {
+    /// `new_decoder` must consume exactly one stream, and `into_source` returns the input that follows it.
+    ///
+    /// # Errors
+    /// The error of `new_decoder`.
+    pub fn new(source: R, new_decoder: fn(R) -> io::Result<D>, into_source: fn(D) -> R) -> io::Result<Self> {
+        Ok(Self { decoder: Some(new_decoder(source)?), new_decoder, into_source })
+    }
+}
+
+impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(decoder) = &mut self.decoder {
+            let length = decoder.read(buffer)?;
+            if length > 0 || buffer.is_empty() {
+                return Ok(length);
+            }
+            if let Some(mut source) = self.decoder.take().map(self.into_source)
+                && skip_zeros(&mut source)?
+            {
+                self.decoder = Some((self.new_decoder)(source)?);
+            }
+        }
+        Ok(0)
+    }
+}
+
+/// Skips zero bytes, and returns whether more input follows.
+fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let chunk = source.fill_buf()?;
+        match chunk.iter().take_while(|byte| **byte == 0).count() {
+            0 => return Ok(!chunk.is_empty()),
+            zeros => source.consume(zeros),
+        }
+    }
 }
 
 #[cfg(test)]

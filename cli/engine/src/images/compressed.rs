@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::GzDecoder;
-use skep_common::compression::{Compression, read_prefix};
+use skep_common::compression::{Compression, Concatenated, read_prefix};
 use xz4rust::{XzDecoder, XzError};
 use zstd::stream::read::Decoder as ZstdDecoder;
 
@@ -91,48 +91,6 @@ pub fn decompress_verified_archive<'a>(archive: impl Read + 'a, spool_dir: &Path
     })?;
     spool.rewind()?;
     decompress_archive(spool)
-}
-
-/// Decompresses one stream after another. Zeros may follow each stream: xz allows them, and bsdtar pads its output with them.
-struct Concatenated<R, D> {
-    /// The decoder of the current stream; `None` at the end of the input.
-    decoder: Option<D>,
-    new_decoder: fn(R) -> io::Result<D>,
-    into_source: fn(D) -> R,
-}
-
-impl<R, D> Concatenated<R, D> {
-    fn new(source: R, new_decoder: fn(R) -> io::Result<D>, into_source: fn(D) -> R) -> io::Result<Self> {
-        Ok(Self { decoder: Some(new_decoder(source)?), new_decoder, into_source })
-    }
-}
-
-impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while let Some(decoder) = &mut self.decoder {
-            let length = decoder.read(buffer)?;
-            if length > 0 || buffer.is_empty() {
-                return Ok(length);
-            }
-            if let Some(mut source) = self.decoder.take().map(self.into_source)
-                && skip_zeros(&mut source)?
-            {
-                self.decoder = Some((self.new_decoder)(source)?);
-            }
-        }
-        Ok(0)
-    }
-}
-
-/// Skips zero bytes, and returns whether more input follows.
-fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
-    loop {
-        let chunk = source.fill_buf()?;
-        match chunk.iter().take_while(|byte| **byte == 0).count() {
-            0 => return Ok(!chunk.is_empty()),
-            zeros => source.consume(zeros),
-        }
-    }
 }
 
 /// Decompresses one xz stream.
