@@ -1,5 +1,7 @@
 //! Networking between nodes: overlays, virtual IPs, DNS and the routing mesh.
 
+mod references;
+
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -251,96 +253,6 @@ fn services_run_on_host_and_bridge_networks() {
     let registry = format!("http://{}/v2/", lab.registry.address);
     one.skep(&["exec", &container, "wget", "-q", "-O", "-", &registry]).ok();
     one.skep(&["service", "rm", "on-host", "on-bridge"]).ok();
-}
-
-#[test]
-fn container_keeps_its_network_when_the_id_prefix_later_names_another_network() {
-    let lab = Lab::new(1).unwrap();
-    let node = lab.node(1);
-    let network_id = node.skep(&["network", "create", "--internal", "--subnet", "10.91.0.0/24", "backend"]).ok();
-    let prefix = &network_id[..12];
-    node.skep(&["create", "--name", "created", "--network", prefix, "busybox", "ip", "address"]).ok();
-    node.skep(&["create", "--name", "connected", "busybox", "ip", "address"]).ok();
-    node.skep(&["network", "connect", prefix, "connected"]).ok();
-    node.skep(&["network", "create", "--subnet", "10.92.0.0/24", prefix]).ok();
-    for container in ["created", "connected"] {
-        let addresses = node.skep(&["start", "-a", container]).ok();
-        assert!(addresses.contains("10.91.0.") && !addresses.contains("10.92.0."), "{addresses}");
-    }
-}
-
-#[test]
-fn stopped_container_starts_after_it_is_connected_to_its_recreated_network() {
-    let lab = Lab::new(1).unwrap();
-    let node = lab.node(1);
-    let network_id = node.skep(&["network", "create", "backend"]).ok();
-    node.skep(&["create", "--name", "app", "--network", &network_id, "busybox", "ip", "address"]).ok();
-    node.skep(&["network", "rm", "backend"]).ok();
-    node.skep(&["network", "create", "--subnet", "10.91.0.0/24", "backend"]).ok();
-    node.skep(&["network", "connect", "backend", "app"]).ok();
-    assert!(node.skep(&["start", "-a", "app"]).ok().contains("10.91.0."));
-}
-
-#[test]
-fn network_name_takes_precedence_over_id_prefix() {
-    let lab = Lab::new(1).unwrap();
-    let one = lab.node(1);
-    swarm::form(&lab, 1);
-    let bridge = one.skep(&["network", "create", "meadow"]).ok();
-    let name = &bridge[..3];
-    let resolves_to =
-        |expected: &str| one.skep(&["network", "inspect", "--format", "{{.Name}} {{.Driver}}", name]).ok() == expected;
-    assert!(resolves_to("meadow bridge"));
-    one.skep(&["run", "-d", "--name", "before", "--network", name, "busybox", "sleep", "1000"]).ok();
-    one.skep(&["network", "create", "--driver", "overlay", "--attachable", name]).ok();
-    assert!(resolves_to(&format!("{name} overlay")));
-    one.skep(&["network", "create", name]).fails_saying(1, &["already exists"]);
-    one.skep(&["network", "create", "--driver", "overlay", "meadow"]).fails_saying(1, &["already exists"]);
-    let file = lab.directory().join("stack.yaml");
-    std::fs::write(&file, "services: {a: {image: busybox}}\nnetworks: {default: {name: meadow}}\n").unwrap();
-    let plan = one.skep(&["stack", "plan", "-c", file.to_str().unwrap(), "app"]);
-    assert!(plan.stdout.contains("will be refused: network with name meadow already exists"), "{plan}");
-    one.skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "app"]).fails_saying(1, &["already exists"]);
-
-    one.skep(&["run", "-d", "--name", "after", "--network", name, "busybox", "sleep", "1000"]).ok();
-    one.skep(&["network", "connect", name, "before"]).ok();
-    let is_on_it = |container: &str| {
-        let format = "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}} {{end}}";
-        one.skep(&["inspect", "--format", format, container]).ok().split(' ').any(|network| network == name)
-    };
-    assert!(is_on_it("before") && is_on_it("after"));
-    one.skep(&["network", "disconnect", name, "before"]).ok();
-    assert!(!is_on_it("before"));
-
-    one.skep(&["rm", "-f", "before", "after"]).ok();
-    one.skep(&["network", "rm", name]).ok();
-    wait_until(Duration::from_secs(20), "the overlay to be gone", || {
-        resolves_to("meadow bridge").then_some(()).ok_or("it is there".to_owned())
-    });
-    one.skep(&["network", "rm", name]).ok();
-    one.skep(&["network", "inspect", "meadow"]).fails_saying(1, &["not found"]);
-}
-
-#[test]
-fn network_name_takes_precedence_over_id_prefix_on_worker() {
-    let lab = Lab::new(2).unwrap();
-    let (one, two) = (lab.node(1), lab.node(2));
-    swarm::form(&lab, 1);
-    let bridge = two.skep(&["network", "create", "--subnet", "10.81.0.0/24", "meadow"]).ok();
-    let name = &bridge[..8];
-    let addresses = || two.skep(&["run", "--rm", "--network", name, "busybox", "ip", "address"]).ok();
-    assert!(addresses().contains("10.81.0."));
-    one.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.82.0.0/24", name]).ok();
-    assert!(addresses().contains("10.82.0."));
-
-    // Addresses leased to the containers of a node that has left do not keep the network in use.
-    two.skep(&["run", "-d", "--name", "left", "--network", name, "busybox", "sleep", "1000"]).ok();
-    two.skep(&["swarm", "leave"]).ok();
-    wait_until(Duration::from_secs(20), "the overlay to be free", || {
-        let removed = one.skep(&["network", "rm", name]);
-        (removed.code == 0).then_some(()).ok_or(removed.to_string())
-    });
-    two.skep(&["rm", "-f", "left"]).ok();
 }
 
 #[test]
