@@ -52,10 +52,7 @@ impl Runtime {
             let network_name = endpoint.local_name.as_ref().unwrap_or(&endpoint.network);
             endpoints.retain(|other| {
                 other.local_name.as_ref() != Some(network_name)
-                    || !matches!(
-                        self.net().networks().get(&other.network),
-                        Err(skep_net::Error::NetworkNotFound { .. })
-                    )
+                    || !matches!(self.find_local_network(other), Err(skep_net::Error::NetworkNotFound { .. }))
             });
             if let Some(existing_endpoint) =
                 endpoints.iter_mut().find(|other| self.endpoint_network_id(other) == network)
@@ -117,13 +114,12 @@ impl Runtime {
         })
     }
 
-    /// Records the name and the full ID of a local network that is given by its ID or an ID prefix. At a later start, the prefix could
-    /// match another network.
+    /// Records the name of a local network whose reference could be an ID prefix, and expands a prefix to the full ID. At a later start,
+    /// the reference could match another network.
     pub(crate) fn record_network_name(&self, endpoint: &mut EndpointConfig) {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
             let network = self.net().networks().get(&endpoint.network).ok();
-            let network = network.filter(|network| network.name != endpoint.network);
-            if let Some(network) = &network {
+            if let Some(network) = network.as_ref().filter(|network| network.name != endpoint.network) {
                 endpoint.network = network.id.to_string();
             }
             endpoint.local_name = network.map(|network| network.name);
@@ -134,9 +130,19 @@ impl Runtime {
         }
     }
 
+    /// Finds an endpoint's local network. Networks cannot be renamed, so a match without the recorded name is another network.
+    pub(super) fn find_local_network(&self, endpoint: &EndpointConfig) -> Result<NetworkDefinition, skep_net::Error> {
+        match (self.net().networks().get(&endpoint.network)?, &endpoint.local_name) {
+            (network, Some(name)) if network.name != *name => {
+                Err(skep_net::Error::NetworkNotFound { name: endpoint.network.clone() })
+            }
+            (network, _) => Ok(network),
+        }
+    }
+
     /// The key that identifies a network: for a local one its ID, however it was referred to.
     fn endpoint_network_id(&self, endpoint: &EndpointConfig) -> String {
-        let local_network = if endpoint.overlay { None } else { self.net().networks().get(&endpoint.network).ok() };
+        let local_network = if endpoint.overlay { None } else { self.find_local_network(endpoint).ok() };
         local_network.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
     }
 

@@ -169,7 +169,7 @@ impl Runtime {
         if record.config.network == NetworkMode::Endpoints {
             for endpoint in effective_endpoints(&record.config) {
                 let local_network =
-                    if endpoint.overlay { None } else { Some(self.find_joinable_local_network(&endpoint.network)?) };
+                    if endpoint.overlay { None } else { Some(self.find_joinable_local_network(&endpoint)?) };
                 let request = build_endpoint_request(record, &endpoint, local_network.as_ref())?;
                 if local_network.as_ref().is_none_or(NetworkDefinition::resolves_container_names) {
                     dns_networks.push(request.network.id().clone());
@@ -294,8 +294,8 @@ impl Runtime {
         self.net().list_sandboxes_missing_netns().unwrap_or_default().into_iter().filter_map(open_netns).collect()
     }
 
-    fn find_joinable_local_network(&self, name: &str) -> Result<NetworkDefinition> {
-        let network = self.net().networks().get(name)?;
+    fn find_joinable_local_network(&self, endpoint: &EndpointConfig) -> Result<NetworkDefinition> {
+        let network = self.find_local_network(endpoint)?;
         match network.driver {
             driver if driver.assigns_container_addresses() => Ok(network),
             _ if network.config_only => Err(Error::InvalidConfig(format!(

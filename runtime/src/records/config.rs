@@ -255,7 +255,7 @@ pub struct EndpointConfig {
     pub overlay: bool,
     /// The name of a swarm network, for `inspect` and `ps`; `None` for a local one.
     pub network_name: Option<String>,
-    /// The name of a local network that was given by ID, for `inspect` and `ps`.
+    /// The name of a local network if `network` is hexadecimal. `inspect` and `ps` show it, and a start verifies it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_name: Option<String>,
     /// The IPv4 address; on overlays, the cluster assigns it.

@@ -93,3 +93,23 @@ fn network_name_takes_precedence_over_id_prefix_on_worker() {
     });
     two.skep(&["rm", "-f", "left"]).ok();
 }
+
+#[test]
+fn name_of_a_removed_network_is_not_read_as_an_id_prefix() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let other_id = node.skep(&["network", "create", "public"]).ok();
+    let name = &other_id[..8];
+    node.skep(&["network", "create", "--internal", name]).ok();
+    node.skep(&["create", "--name", "created", "--network", name, "busybox", "ip", "address"]).ok();
+    node.skep(&["create", "--name", "connected", "busybox", "ip", "address"]).ok();
+    node.skep(&["network", "connect", name, "connected"]).ok();
+    node.skep(&["network", "rm", name]).ok();
+    for container in ["created", "connected"] {
+        node.skep(&["start", container]).fails_saying(1, &[&format!("network {name} not found")]);
+    }
+    node.skep(&["network", "create", "--internal", "--subnet", "10.91.0.0/24", name]).ok();
+    for container in ["created", "connected"] {
+        assert!(node.skep(&["start", "-a", container]).ok().contains("10.91.0."));
+    }
+}
