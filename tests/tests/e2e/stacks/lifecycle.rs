@@ -3,6 +3,7 @@
 use std::fs;
 
 use skep_tests::Lab;
+use skep_tests::pty::Terminal;
 
 use super::Project;
 
@@ -62,6 +63,25 @@ fn prune_keeps_a_restarting_container_and_its_network() {
     project.line("compose stop -t 0");
     assert!(project.line("container prune -f").contains("Deleted"));
     assert!(project.line("network prune -f").contains("pruned_default"));
+}
+
+#[test]
+fn compose_rm_keeps_a_container_that_starts_during_the_prompt_and_removes_the_others() {
+    let lab = Lab::shared(1);
+    let text = format!("services:\n  a: {{{IDLE}}}\n  b: {{{IDLE}}}\n  c: {{{IDLE}}}");
+    let project = Project::written(&lab, "prompted", &text);
+    project.line("compose up -d");
+    project.line("compose stop");
+    let file = project.directory.join("compose.yaml");
+    let command = project.node.command(&["compose", "-f", file.to_str().unwrap(), "rm"]);
+    let mut terminal = Terminal::start(&command, 24, 200).unwrap();
+    terminal.expect("[y/N]").unwrap();
+    project.line("start prompted-b-1");
+    terminal.send("y\n").unwrap();
+    terminal.expect("has started or is being restarted").unwrap();
+    assert_eq!(terminal.finish().unwrap(), 1);
+    assert_eq!(project.line("ps -a --filter name=prompted- --format {{.Names}}"), "prompted-b-1");
+    project.line("compose down");
 }
 
 #[test]
