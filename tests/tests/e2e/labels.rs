@@ -99,7 +99,8 @@ mod in_vm {
     use super::*;
     use crate::oci::Bench;
 
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    /// The same limit as `swarm::wait_running`, because these waits include container starts on one emulated CPU.
+    const TIMEOUT: Duration = Duration::from_secs(120);
     /// Opens the standard streams by path, as nginx does.
     const REOPEN: &str = "true </dev/stdin; true >/dev/stderr; echo reopened >/dev/stdout";
     /// Uses the file systems that a runtime mounts. With cgroup v1, the pattern matches symbolic links.

@@ -174,7 +174,7 @@ fn routing_mesh_serves_published_ports_on_every_node() {
     ])
     .ok();
     wait_running(one, "local", 1);
-    wait_until(Duration::from_secs(20), "the port of the host", || {
+    wait_until(Duration::from_secs(60), "the port of the host", || {
         let page = swarm::fetch(one, lab.node(2), 8090, "/")?;
         page.contains(&welcome("alpine")).then_some(()).ok_or(page)
     });
@@ -195,7 +195,7 @@ fn routing_mesh_serves_published_ports_on_every_node() {
         "web",
     ])
     .ok();
-    wait_until(Duration::from_secs(20), "the nodes to stand for their clients", || {
+    wait_until(Duration::from_secs(60), "the nodes to stand for their clients", || {
         let clients = clients(&lab);
         clients.iter().all(|client| client.starts_with("10.255.")).then_some(()).ok_or(format!("{clients:?}"))
     });
@@ -222,7 +222,7 @@ fn routing_mesh_serves_published_ports_on_every_node() {
     assert!(bridge.contains("ingress-sbox"), "{bridge}");
     assert_eq!(bridge, one.skep(&["network", "inspect", "docker_gwbridge"]).ok(), "its old name is understood");
     one.skep(&["service", "update", "--publish-rm", "80", "web"]).ok();
-    wait_until(Duration::from_secs(20), "the port to be closed", || match swarm::fetch(one, lab.node(3), 8080, "/") {
+    wait_until(Duration::from_secs(60), "the port to be closed", || match swarm::fetch(one, lab.node(3), 8080, "/") {
         Err(_) => Ok(()),
         Ok(page) => Err(page),
     });
