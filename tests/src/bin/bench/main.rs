@@ -63,15 +63,12 @@ const PARTS: [Part; 16] = [
 
 fn main() -> Result<()> {
     let rounds: Option<usize> = std::env::var("SKEP_BENCH_ROUNDS").ok().and_then(|text| text.parse().ok());
-    let selected = std::env::args().nth(1);
-    let is_selected = |name: &str| selected.as_ref().is_none_or(|selected| selected == name);
+    let selected: Vec<String> = std::env::args().skip(1).collect();
+    let is_selected = |name: &str| selected.is_empty() || selected.iter().any(|part| part == name);
     let names = PARTS.map(|(name, ..)| name);
-    ensure!(
-        names.into_iter().any(is_selected),
-        "{}: the parts that can be measured by themselves are {}",
-        selected.as_deref().unwrap_or_default(),
-        names.join(", ")
-    );
+    for part in &selected {
+        ensure!(names.contains(&part.as_str()), "unknown part {part}: choose from {}", names.join(", "));
+    }
     for (_, measure, default_rounds) in PARTS.into_iter().filter(|(name, ..)| is_selected(name)) {
         measure(rounds.unwrap_or(default_rounds).max(1))?;
     }
