@@ -131,12 +131,15 @@ impl Runtime {
     }
 
     /// Finds an endpoint's local network. Networks cannot be renamed, so a match without the recorded name is another network.
-    pub(super) fn find_local_network(&self, endpoint: &EndpointConfig) -> Result<NetworkDefinition, skep_net::Error> {
-        match (self.net().networks().get(&endpoint.network)?, &endpoint.local_name) {
-            (network, Some(name)) if network.name != *name => {
-                Err(skep_net::Error::NetworkNotFound { name: endpoint.network.clone() })
-            }
-            (network, _) => Ok(network),
+    ///
+    /// # Errors
+    /// [`skep_net::Error::NetworkNotFound`] if the network was removed, or the networks cannot be read.
+    pub fn find_local_network(&self, endpoint: &EndpointConfig) -> Result<NetworkDefinition, skep_net::Error> {
+        let not_found = || Err(skep_net::Error::NetworkNotFound { name: endpoint.network.clone() });
+        match (self.net().networks().get(&endpoint.network), &endpoint.local_name) {
+            (Ok(network), Some(name)) if network.name != *name => not_found(),
+            (Err(skep_net::Error::NetworkAmbiguous { .. }), Some(name)) if endpoint.network == *name => not_found(),
+            (result, _) => result,
         }
     }
 

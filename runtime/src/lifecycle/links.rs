@@ -123,7 +123,7 @@ impl Runtime {
     }
 
     fn endpoint_has_dns(&self, endpoint: &EndpointConfig) -> Result<bool> {
-        match self.net().networks().get(&endpoint.network) {
+        match self.find_local_network(endpoint) {
             // The network may still be created before the container starts.
             Err(skep_net::Error::NetworkNotFound { .. }) => Ok(true),
             network => Ok(endpoint.overlay || network?.resolves_container_names()),
@@ -137,7 +137,7 @@ impl Runtime {
             if self.endpoint_has_dns(endpoint)? {
                 continue;
             }
-            let network = self.net().networks().get(&endpoint.network)?.id;
+            let network = self.find_local_network(endpoint)?.id;
             for link in &endpoint.links {
                 let (link_target, state) = self.load_link_target_record(link)?;
                 if !state.status.is_active() {

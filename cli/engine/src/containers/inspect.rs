@@ -46,7 +46,7 @@ impl Engine {
         let record = &details.record;
         let (size_rw, size_root_fs) =
             include_size.then(|| compute_container_disk_sizes(&runtime, &record.id, &record.image_id)).unzip();
-        let endpoints = record.config.endpoints.clone();
+        let endpoints: Vec<_> = record.network_names().into_iter().zip(record.config.endpoints.clone()).collect();
         let has_run = details.state.status != Status::Created;
         let mut container = Container { size_rw, size_root_fs, ..to_docker_container(details, &runtime.volumes()) };
         if has_run {
@@ -58,15 +58,24 @@ impl Engine {
 
 /// Adds the IDs of networks on which the container has no interface: `host`, `none`, and all those of a stopped container.
 /// Portainer disconnects by these IDs.
-fn fill_network_ids(runtime: &skep_runtime::Runtime, endpoints: &[EndpointConfig], settings: &mut NetworkSettings) {
+fn fill_network_ids(
+    runtime: &skep_runtime::Runtime,
+    endpoints: &[(String, EndpointConfig)],
+    settings: &mut NetworkSettings,
+) {
     for (name, endpoint_settings) in
         settings.networks.iter_mut().filter(|(_, endpoint_settings)| endpoint_settings.network_id.is_empty())
     {
-        endpoint_settings.network_id =
-            match endpoints.iter().find(|endpoint| endpoint.network_name.as_ref() == Some(name)) {
-                Some(endpoint) => endpoint.network.clone(),
-                None => runtime.net().networks().get(name).map(|network| network.id.to_string()).unwrap_or_default(),
-            };
+        endpoint_settings.network_id = match endpoints.iter().find(|(network_name, _)| network_name == name) {
+            Some((_, endpoint)) if endpoint.network_name.is_some() => endpoint.network.clone(),
+            Some((_, endpoint)) => match runtime.find_local_network(endpoint) {
+                Ok(network) => network.id.to_string(),
+                // The ID of a removed network is known only if the container was connected by that ID.
+                Err(_) if endpoint.network != *name => endpoint.network.clone(),
+                Err(_) => String::new(),
+            },
+            None => runtime.net().networks().get(name).map(|network| network.id.to_string()).unwrap_or_default(),
+        };
     }
 }
 

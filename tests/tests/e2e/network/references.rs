@@ -113,3 +113,33 @@ fn name_of_a_removed_network_is_not_read_as_an_id_prefix() {
         assert!(node.skep(&["start", "-a", container]).ok().contains("10.91.0."));
     }
 }
+
+#[test]
+fn inspect_does_not_report_another_networks_id_for_a_removed_network() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let other_id = node.skep(&["network", "create", "public"]).ok();
+    let name = &other_id[..8];
+    let removed_id = node.skep(&["network", "create", name]).ok();
+    node.skep(&["run", "--name", "by-name", "--network", name, "busybox", "true"]).ok();
+    node.skep(&["run", "--name", "by-id", "--network", &removed_id, "busybox", "true"]).ok();
+    let format = "{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}";
+    let network_ids = || ["by-name", "by-id"].map(|container| node.skep(&["inspect", "-f", format, container]).ok());
+    assert_eq!(network_ids(), [removed_id.as_str(); 2]);
+    node.skep(&["network", "rm", name]).ok();
+    assert_eq!(network_ids(), ["", removed_id.as_str()]);
+    let recreated_id = node.skep(&["network", "create", name]).ok();
+    assert_eq!(network_ids(), [recreated_id, removed_id]);
+}
+
+#[test]
+fn link_on_a_removed_network_is_not_resolved_on_the_default_bridge() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let bridge_id = node.skep(&["network", "inspect", "-f", "{{.Id}}", "bridge"]).ok();
+    let name = &bridge_id[..8];
+    node.skep(&["network", "create", name]).ok();
+    node.skep(&["create", "--name", "app", "--network", name, "--link", "database", "busybox", "true"]).ok();
+    node.skep(&["network", "rm", name]).ok();
+    node.skep(&["start", "app"]).fails_saying(1, &[&format!("network {name} not found")]);
+}
