@@ -69,7 +69,7 @@ pub use registry::{Credentials, RegistryError, RegistrySettings, SearchResult, T
 pub use save::{SaveError, SavedImage, save, save_without_layers};
 pub use search::search;
 pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
-pub use unpack::{UnpackError, decompress};
+pub use unpack::{UnpackError, decompress, padded_gzip_decoder, padded_zstd_decoder};
 
 #[allow(deprecated)]
 pub use compat::{

@@ -81,13 +81,10 @@ pub(crate) fn decompress_with<'a>(
     let source = Cursor::new(prefix).chain(source);
     match compression {
         Some(Compression::Gzip) if padding == ZeroPadding::Allowed => {
-            let decoder = Concatenated::new(source, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner);
-            Ok((Box::new(decoder.map_err(UnpackError::Decompress)?), false))
+            Ok((Box::new(padded_gzip_decoder(source).map_err(UnpackError::Decompress)?), false))
         }
         Some(Compression::Zstd) if padding == ZeroPadding::Allowed => {
-            let new_decoder = |source| ZstdDecoder::with_buffer(source).map(ZstdDecoder::single_frame);
-            let decoder = Concatenated::new(source, new_decoder, ZstdDecoder::finish);
-            Ok((Box::new(decoder.map_err(UnpackError::Decompress)?), false))
+            Ok((Box::new(padded_zstd_decoder(source).map_err(UnpackError::Decompress)?), false))
         }
         Some(Compression::Gzip) => Ok((Box::new(MultiGzDecoder::new(source)), false)),
         Some(Compression::Zstd) => {
@@ -98,6 +95,23 @@ pub(crate) fn decompress_with<'a>(
         Some(Compression::Xz) => Err(UnpackError::Compression { method: "xz" }),
         None => Ok((Box::new(source), true)),
     }
+}
+
+/// Decompresses concatenated gzip members, each of which may be followed by zeros.
+///
+/// # Errors
+/// The decoder cannot be created.
+pub fn padded_gzip_decoder(source: impl BufRead) -> io::Result<impl Read> {
+    Concatenated::new(source, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner)
+}
+
+/// Decompresses concatenated zstd frames, each of which may be followed by zeros.
+///
+/// # Errors
+/// The decoder cannot be created.
+pub fn padded_zstd_decoder(source: impl BufRead) -> io::Result<impl Read> {
+    let new_decoder = |source| ZstdDecoder::with_buffer(source).map(ZstdDecoder::single_frame);
+    Concatenated::new(source, new_decoder, ZstdDecoder::finish)
 }
 
 /// Decompresses a stream into the channel. An uncompressed stream is hashed only if `always_hash` is set.

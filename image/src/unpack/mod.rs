@@ -19,7 +19,7 @@ mod error;
 mod files;
 mod write;
 
-pub use decompress::decompress;
+pub use decompress::{decompress, padded_gzip_decoder, padded_zstd_decoder};
 pub use error::UnpackError;
 
 pub(crate) use decompress::{

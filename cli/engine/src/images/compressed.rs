@@ -4,10 +4,8 @@ use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, Write};
 use std::path::Path;
 
 use bzip2::bufread::BzDecoder;
-use flate2::bufread::GzDecoder;
 use skep_common::compression::{Compression, Concatenated, read_prefix};
 use xz4rust::{XzDecoder, XzError};
-use zstd::stream::read::Decoder as ZstdDecoder;
 
 /// The memory needed to decompress `xz -9` output.
 const DICTIONARY_BYTES_MAX: usize = 64 << 20;
@@ -21,20 +19,14 @@ fn detect_compression<R: Read>(mut archive: R) -> io::Result<(Option<Compression
 
 fn decoder<'a>(compression: Option<Compression>, archive: impl BufRead + 'a) -> io::Result<Box<dyn Read + 'a>> {
     Ok(match compression {
-        Some(Compression::Gzip) => {
-            Box::new(Concatenated::new(archive, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner)?)
-        }
+        Some(Compression::Gzip) => Box::new(skep_image::padded_gzip_decoder(archive)?),
         Some(Compression::Bzip2) => {
             Box::new(Concatenated::new(archive, |source| Ok(BzDecoder::new(source)), BzDecoder::into_inner)?)
         }
         Some(Compression::Xz) => {
             Box::new(Concatenated::new(archive, |source| Ok(XzReader::new(source)), |reader| reader.source)?)
         }
-        Some(Compression::Zstd) => Box::new(Concatenated::new(
-            archive,
-            |source| ZstdDecoder::with_buffer(source).map(ZstdDecoder::single_frame),
-            ZstdDecoder::finish,
-        )?),
+        Some(Compression::Zstd) => Box::new(skep_image::padded_zstd_decoder(archive)?),
         None => Box::new(archive),
     })
 }
