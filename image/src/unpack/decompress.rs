@@ -97,7 +97,7 @@ pub(crate) fn decompress_with<'a>(
     }
 }
 
-/// Decompresses concatenated gzip members, each of which may be followed by zeros.
+/// Decompresses concatenated gzip members, the last of which may be followed by zeros.
 ///
 /// # Errors
 /// The decoder cannot be created.
@@ -105,7 +105,7 @@ pub fn padded_gzip_decoder(source: impl BufRead) -> io::Result<impl Read> {
     Concatenated::new(source, |source| Ok(GzDecoder::new(source)), GzDecoder::into_inner)
 }
 
-/// Decompresses concatenated zstd frames, each of which may be followed by zeros.
+/// Decompresses concatenated zstd frames, the last of which may be followed by zeros.
 ///
 /// # Errors
 /// The decoder cannot be created.

@@ -52,7 +52,8 @@ pub fn has_tar_magic(prefix: &[u8]) -> bool {
     prefix.get(TAR_MAGIC_RANGE) == Some(b"ustar")
 }
 
-/// Decompresses one stream after another. Zeros may follow each stream: xz allows them, and bsdtar pads its output with them.
+/// Decompresses one stream after another. Zeros may follow the last one, because bsdtar pads its output with them. Zeros between streams
+/// are an error, because they may have replaced a stream.
 #[derive(Debug)]
 pub struct Concatenated<R, D> {
     /// The decoder of the current stream; `None` at the end of the input.
@@ -78,10 +79,12 @@ impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
             if length > 0 || buffer.is_empty() {
                 return Ok(length);
             }
-            if let Some(mut source) = self.decoder.take().map(self.into_source)
-                && skip_zeros(&mut source)?
-            {
+            let Some(mut source) = self.decoder.take().map(self.into_source) else { break };
+            if source.fill_buf()?.first().is_some_and(|byte| *byte != 0) {
                 self.decoder = Some((self.new_decoder)(source)?);
+            } else if skip_zeros(&mut source)? {
+                let message = "data follows the zeros after a compressed stream, so the archive is damaged";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
         Ok(0)
@@ -89,7 +92,10 @@ impl<R: BufRead, D: Read> Read for Concatenated<R, D> {
 }
 
 /// Skips zero bytes, and returns whether more input follows.
-fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
+///
+/// # Errors
+/// The source cannot be read.
+pub fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
     loop {
         let chunk = source.fill_buf()?;
         match chunk.iter().take_while(|byte| **byte == 0).count() {

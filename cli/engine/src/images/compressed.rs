@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, Write};
 use std::path::Path;
 
 use bzip2::bufread::BzDecoder;
-use skep_common::compression::{Compression, Concatenated, read_prefix};
+use skep_common::compression::{Compression, Concatenated, read_prefix, skip_zeros};
 use xz4rust::{XzDecoder, XzError};
 
 /// The memory needed to decompress `xz -9` output.
@@ -85,7 +85,7 @@ pub fn decompress_verified_archive<'a>(archive: impl Read + 'a, spool_dir: &Path
     decompress_archive(spool)
 }
 
-/// Decompresses one xz stream.
+/// Decompresses one xz stream, and consumes its padding. Only the xz format allows zeros between streams.
 struct XzReader<R> {
     source: R,
     decoder: Box<XzDecoder<'static>>,
@@ -108,6 +108,9 @@ impl<R: BufRead> Read for XzReader<R> {
             let decode_result = self.decoder.decode(input, buffer).map_err(xz_to_io_error)?;
             self.source.consume(decode_result.input_consumed());
             self.has_ended = decode_result.is_end_of_stream();
+            if self.has_ended {
+                skip_zeros(&mut self.source)?;
+            }
             if decode_result.output_produced() > 0 {
                 return Ok(decode_result.output_produced());
             }
@@ -191,6 +194,15 @@ mod tests {
             let archive = [stream, stream, &[0; 10_240]].concat();
             let reader = decompress_verified_archive(archive.as_slice(), &std::env::temp_dir()).unwrap();
             assert_eq!(io::read_to_string(reader).unwrap(), "skep\nskep\n");
+        }
+    }
+
+    #[test]
+    fn archive_with_a_zeroed_stream_between_two_others_is_rejected() {
+        for stream in [gzip().as_slice(), BZIP2, ZSTD] {
+            let archive = [stream, &vec![0; stream.len()], stream].concat();
+            let error = decompress_verified_archive(archive.as_slice(), &std::env::temp_dir()).err().unwrap();
+            assert!(error.to_string().contains("the archive is damaged"), "{error}");
         }
     }
 
