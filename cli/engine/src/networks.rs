@@ -322,7 +322,7 @@ fn has_name(view: &NetworkView, name: &str) -> bool {
     view.definition.as_ref().is_some_and(|network| network.name == name)
 }
 
-fn matches_id_or_name(response: &GetNetworkResponse, name: &str) -> bool {
+pub(crate) fn matches_id_or_name(response: &GetNetworkResponse, name: &str) -> bool {
     let Some(network) = &response.network else { return false };
     network.id == name || network::swarm_network_to_list_entry(network).name == name
 }

@@ -49,9 +49,10 @@ impl Runtime {
             self.restore_legacy_links(record, &mut endpoint)?;
             let network = self.endpoint_network_id(&endpoint);
             // Drop the endpoint of a removed network that had the same name, because the container cannot start with it.
-            let network_name = endpoint.local_name.as_ref().unwrap_or(&endpoint.network);
             endpoints.retain(|other| {
-                other.local_name.as_ref() != Some(network_name)
+                other.overlay
+                    || other.network_name.is_some()
+                    || other.display_name() != endpoint.display_name()
                     || !matches!(self.find_local_network(other), Err(skep_net::Error::NetworkNotFound { .. }))
             });
             if let Some(existing_endpoint) =
@@ -79,20 +80,17 @@ impl Runtime {
             self.endpoint_network_id(&EndpointConfig { network: network.to_owned(), ..EndpointConfig::default() });
         let mut removed_endpoint = None;
         self.modify_network_endpoints(name_or_id, |record, endpoints| {
-            let matches_name = |endpoint: &EndpointConfig| {
-                let name = endpoint.network_name.as_deref().or(endpoint.local_name.as_deref());
-                endpoint.network == network || name == Some(network)
-            };
+            let matches_name =
+                |endpoint: &EndpointConfig| endpoint.network == network || endpoint.display_name() == network;
             let by_id = endpoints.iter().position(|endpoint| self.endpoint_network_id(endpoint) == network);
             // If the argument is a network's full ID, it must not match another network by name, even if the container is not on the
             // network with that ID.
             let is_network_id = self.net().networks().get(network).is_ok_and(|found| found.id.as_str() == network);
             let find_by_name = || endpoints.iter().position(matches_name).filter(|_| !is_network_id);
-            let found = by_id.or_else(find_by_name).or_else(|| {
-                let matches_id =
-                    |endpoint| !network_id.is_empty() && self.endpoint_network_id(endpoint).starts_with(&network_id);
-                endpoints.iter().position(matches_id)
-            });
+            let found = match by_id.or_else(find_by_name) {
+                None => self.find_endpoint_by_id_prefix(endpoints, &network_id)?,
+                found => found,
+            };
             let not_connected_error =
                 || Error::NotConnected { container: record.id.clone(), network: network.to_owned() };
             self.save_legacy_links(
@@ -101,6 +99,20 @@ impl Runtime {
             )
         })?;
         Ok(removed_endpoint.unwrap_or_default())
+    }
+
+    /// Returns the index of the only endpoint whose network ID starts with `prefix`.
+    fn find_endpoint_by_id_prefix(&self, endpoints: &[EndpointConfig], prefix: &str) -> Result<Option<usize>> {
+        let has_prefix = |endpoint: &EndpointConfig| {
+            let id = self.endpoint_network_id(endpoint);
+            // An endpoint may know only the name of a removed network.
+            let is_id = endpoint.overlay || id != endpoint.display_name() || skep_common::names::is_id(&id);
+            is_id && !prefix.is_empty() && id.starts_with(prefix)
+        };
+        match endpoints.iter().filter(|endpoint| has_prefix(endpoint)).count() {
+            0 | 1 => Ok(endpoints.iter().position(has_prefix)),
+            count => Err(skep_net::Error::NetworkAmbiguous { prefix: prefix.to_owned(), count }.into()),
+        }
     }
 
     /// Changes a container's address on the network with this ID, if it is connected to that network.
@@ -118,11 +130,17 @@ impl Runtime {
     /// the reference could match another network.
     pub(crate) fn record_network_name(&self, endpoint: &mut EndpointConfig) {
         if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
-            let network = self.net().networks().get(&endpoint.network).ok();
-            if let Some(network) = network.as_ref().filter(|network| network.name != endpoint.network) {
-                endpoint.network = network.id.to_string();
-            }
-            endpoint.local_name = network.map(|network| network.name);
+            endpoint.local_name = match self.net().networks().get(&endpoint.network) {
+                Ok(network) => {
+                    if network.name != endpoint.network {
+                        endpoint.network = network.id.to_string();
+                    }
+                    Some(network.name)
+                }
+                // Nobody knows the ID of a network that does not exist yet, so the reference is a name.
+                Err(skep_net::Error::NetworkNotFound { .. }) if !endpoint.overlay => Some(endpoint.network.clone()),
+                Err(_) => None,
+            };
             // Container links identify the default bridge by its name.
             if let Some(name) = endpoint.local_name.take_if(|name| name == "bridge") {
                 endpoint.network = name;

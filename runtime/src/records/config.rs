@@ -292,6 +292,13 @@ pub struct EndpointConfig {
     pub route_ports: Vec<(u16, u16)>,
 }
 
+impl EndpointConfig {
+    /// The network's name if it is recorded, or else the reference that the user gave.
+    pub(crate) fn display_name(&self) -> &str {
+        self.network_name.as_ref().or(self.local_name.as_ref()).unwrap_or(&self.network)
+    }
+}
+
 /// A link: another container under an alias.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
@@ -376,15 +383,14 @@ impl ContainerRecord {
     /// Names of the networks that the container is, or will be, on.
     pub fn network_names(&self) -> Vec<String> {
         let config = &self.config;
-        let network_name_of = |endpoint: &EndpointConfig| {
-            endpoint.network_name.as_ref().or(endpoint.local_name.as_ref()).unwrap_or(&endpoint.network).clone()
-        };
         match &config.network {
             NetworkMode::Host => vec!["host".to_owned()],
             NetworkMode::None => vec!["none".to_owned()],
             NetworkMode::Container(_) => Vec::new(),
             NetworkMode::Endpoints if config.endpoints.is_empty() => vec!["bridge".to_owned()],
-            NetworkMode::Endpoints => config.endpoints.iter().map(network_name_of).collect(),
+            NetworkMode::Endpoints => {
+                config.endpoints.iter().map(|endpoint| endpoint.display_name().to_owned()).collect()
+            }
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::docker::network::{ConnectRequest, DisconnectRequest};
 use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::networks::{ResolvedNetwork, matches_id_or_name};
 
 /// A connection to a swarm network that still needs an address lease.
 pub struct PendingConnection {
@@ -95,14 +96,35 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is not connected and the request is not forced.
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
+        self.reject_unconnected_swarm_network(network, &request.container).await?;
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
         let address_leases = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
         self.release_address_leases(&address_leases).await;
         Ok(())
     }
 
+    /// Fails if `network` names a swarm network that the container is not on. The runtime does not know such a name, and would read it as
+    /// the ID prefix of another network.
+    async fn reject_unconnected_swarm_network(&self, network: &str, container: &str) -> Result<()> {
+        if !self.is_in_swarm() || network == "default" || skep_common::names::is_id(network) {
+            return Ok(());
+        }
+        let (engine, container) = (self.clone(), container.to_owned());
+        let (record, _) = run_blocking(move || Ok(engine.runtime()?.record(&container)?)).await?;
+        let is_connected = record.network_names().iter().any(|name| name == network)
+            || record.config.endpoints.iter().any(|endpoint| endpoint.network == network);
+        // Only a manager can answer. Disconnecting by an ID prefix must also work on a worker, and without the agent.
+        if !is_connected
+            && let Ok(ResolvedNetwork::Swarms(swarm_network)) = self.resolve_network(network).await
+            && matches_id_or_name(&swarm_network, network)
+        {
+            return Err(skep_runtime::Error::NotConnected { container: record.id, network: network.to_owned() }.into());
+        }
+        Ok(())
+    }
+
     /// The blocking form of [`Self::disconnect_network`], for callers without an async runtime. Returns the swarm address leases of the
-    /// removed endpoint, to be passed to [`Self::release_address_leases`].
+    /// removed endpoint, to be passed to [`Self::release_address_leases`]. It does not ask the swarm whether `network` is a name.
     ///
     /// # Errors
     /// Same errors as [`Self::disconnect_network`].

@@ -6,7 +6,6 @@ use skep_engine::docker::network::{ConnectRequest, DisconnectRequest};
 
 use crate::args::network::{Connect, Disconnect};
 use crate::commands::container::request;
-use crate::commands::container::run::release_swarm_leases;
 use crate::context::{self, Node};
 use crate::parse::env;
 use crate::parse::network::NetworkSpec;
@@ -38,6 +37,6 @@ pub(crate) fn connect_container(node: &Node, args: &Connect) -> Result<i32> {
 /// Implements `skep network disconnect`.
 pub(crate) fn disconnect_container(node: &Node, args: &Disconnect) -> Result<i32> {
     let request = DisconnectRequest { container: args.container.clone(), force: args.force };
-    release_swarm_leases(node, &node.engine().begin_disconnection(&args.network, &request)?)?;
+    context::block_on_current_thread(async { Ok(node.engine().disconnect_network(&args.network, &request).await?) })?;
     Ok(0)
 }

@@ -1,5 +1,6 @@
 //! Which network a name, an ID or an ID prefix refers to, also after networks are removed or created.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_tests::{Lab, swarm, wait_until};
@@ -62,6 +63,7 @@ fn network_name_takes_precedence_over_id_prefix() {
     assert!(is_on_it("before") && is_on_it("after"));
     one.skep(&["network", "disconnect", name, "before"]).ok();
     assert!(!is_on_it("before"));
+    one.skep(&["network", "disconnect", name, "before"]).fails_saying(1, &["is not connected"]);
 
     one.skep(&["rm", "-f", "before", "after"]).ok();
     one.skep(&["network", "rm", name]).ok();
@@ -142,4 +144,55 @@ fn link_on_a_removed_network_is_not_resolved_on_the_default_bridge() {
     node.skep(&["create", "--name", "app", "--network", name, "--link", "database", "busybox", "true"]).ok();
     node.skep(&["network", "rm", name]).ok();
     node.skep(&["start", "app"]).fails_saying(1, &[&format!("network {name} not found")]);
+}
+
+#[test]
+fn name_of_a_network_that_does_not_exist_yet_is_not_read_as_an_id_prefix() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let existing_ids = node.skep(&["network", "ls", "-q"]).ok();
+    let names: Vec<_> = "0123456789abcdef"
+        .chars()
+        .map(String::from)
+        .filter(|name| !existing_ids.lines().any(|id| id.starts_with(name)))
+        .collect();
+    for name in &names {
+        node.skep(&["create", "--name", &format!("on-{name}"), "--network", name, "busybox", "true"]).ok();
+    }
+    let name = (0..20)
+        .map(|index| node.skep(&["network", "create", &format!("other{index}")]).ok()[..1].to_owned())
+        .find(|prefix| names.contains(prefix))
+        .unwrap();
+    node.skep(&["start", &format!("on-{name}")]).fails_saying(1, &[&format!("network {name} not found")]);
+    node.skep(&["network", "create", &name]).ok();
+    node.skep(&["start", "-a", &format!("on-{name}")]).ok();
+}
+
+#[test]
+fn disconnect_rejects_an_ambiguous_id_prefix_and_a_prefix_of_a_name() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["create", "--name", "app", "--network", "missing", "busybox", "true"]).ok();
+    node.skep(&["network", "disconnect", "miss", "app"]).fails_saying(1, &["is not connected"]);
+    // At least two of 17 IDs start with the same digit.
+    let mut prefixes = BTreeSet::new();
+    let ambiguous_prefix = (0..17).find_map(|index| {
+        let id = node.skep(&["network", "create", &format!("other{index}")]).ok();
+        node.skep(&["network", "connect", &id, "app"]).ok();
+        prefixes.replace(id[..1].to_owned())
+    });
+    node.skep(&["network", "disconnect", &ambiguous_prefix.unwrap(), "app"]).fails_saying(1, &["is ambiguous"]);
+}
+
+#[test]
+fn stopped_container_starts_after_it_is_connected_to_an_overlay_that_replaced_its_network() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::form(&lab, 1);
+    node.skep(&["network", "create", "backend"]).ok();
+    node.skep(&["create", "--name", "app", "--network", "backend", "busybox", "ip", "address"]).ok();
+    node.skep(&["network", "rm", "backend"]).ok();
+    node.skep(&["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.91.0.0/24", "backend"]).ok();
+    node.skep(&["network", "connect", "backend", "app"]).ok();
+    assert!(node.skep(&["start", "-a", "app"]).ok().contains("10.91.0."));
 }
