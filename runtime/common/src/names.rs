@@ -13,8 +13,8 @@ const BLOB_NAME_LENGTH_MAX: usize = 64;
 const SWARM_NAME_LENGTH_MAX: usize = 63;
 /// The number of digits in a full ID.
 const ID_LENGTH: usize = 64;
-/// The number of digits in a short ID.
-const SHORT_ID_LENGTH: usize = 12;
+/// The number of digits of an ID that lists show.
+pub const SHORT_ID_LENGTH: usize = 12;
 
 /// Whether a text uses only Docker's restricted characters: `[a-zA-Z0-9][a-zA-Z0-9_.-]*`.
 pub fn is_restricted(text: &str) -> bool {

@@ -101,20 +101,6 @@ impl Runtime {
         Ok(removed_endpoint.unwrap_or_default())
     }
 
-    /// Returns the index of the only endpoint whose network ID starts with `prefix`.
-    fn find_endpoint_by_id_prefix(&self, endpoints: &[EndpointConfig], prefix: &str) -> Result<Option<usize>> {
-        let has_prefix = |endpoint: &EndpointConfig| {
-            let id = self.endpoint_network_id(endpoint);
-            // An endpoint may know only the name of a removed network.
-            let is_id = endpoint.overlay || id != endpoint.display_name() || skep_common::names::is_id(&id);
-            is_id && !prefix.is_empty() && id.starts_with(prefix)
-        };
-        match endpoints.iter().filter(|endpoint| has_prefix(endpoint)).count() {
-            0 | 1 => Ok(endpoints.iter().position(has_prefix)),
-            count => Err(skep_net::Error::NetworkAmbiguous { prefix: prefix.to_owned(), count }.into()),
-        }
-    }
-
     /// Changes a container's address on the network with this ID, if it is connected to that network.
     ///
     /// # Errors
@@ -124,47 +110,6 @@ impl Runtime {
             endpoints.iter_mut().filter(|it| it.network == network).for_each(|it| it.address = Some(address));
             Ok(())
         })
-    }
-
-    /// Records the name of a local network whose reference could be an ID prefix, and expands a prefix to the full ID. At a later start,
-    /// the reference could match another network.
-    pub(crate) fn record_network_name(&self, endpoint: &mut EndpointConfig) {
-        if endpoint.network.bytes().all(|byte| byte.is_ascii_hexdigit()) && endpoint.network_name.is_none() {
-            endpoint.local_name = match self.net().networks().get(&endpoint.network) {
-                Ok(network) => {
-                    if network.name != endpoint.network {
-                        endpoint.network = network.id.to_string();
-                    }
-                    Some(network.name)
-                }
-                // Nobody knows the ID of a network that does not exist yet, so the reference is a name.
-                Err(skep_net::Error::NetworkNotFound { .. }) if !endpoint.overlay => Some(endpoint.network.clone()),
-                Err(_) => None,
-            };
-            // Container links identify the default bridge by its name.
-            if let Some(name) = endpoint.local_name.take_if(|name| name == "bridge") {
-                endpoint.network = name;
-            }
-        }
-    }
-
-    /// Finds an endpoint's local network. Networks cannot be renamed, so a match without the recorded name is another network.
-    ///
-    /// # Errors
-    /// [`skep_net::Error::NetworkNotFound`] if the network was removed, or the networks cannot be read.
-    pub fn find_local_network(&self, endpoint: &EndpointConfig) -> Result<NetworkDefinition, skep_net::Error> {
-        let not_found = || Err(skep_net::Error::NetworkNotFound { name: endpoint.network.clone() });
-        match (self.net().networks().get(&endpoint.network), &endpoint.local_name) {
-            (Ok(network), Some(name)) if network.name != *name => not_found(),
-            (Err(skep_net::Error::NetworkAmbiguous { .. }), Some(name)) if endpoint.network == *name => not_found(),
-            (result, _) => result,
-        }
-    }
-
-    /// The key that identifies a network: for a local one its ID, however it was referred to.
-    fn endpoint_network_id(&self, endpoint: &EndpointConfig) -> String {
-        let local_network = if endpoint.overlay { None } else { self.find_local_network(endpoint).ok() };
-        local_network.map_or_else(|| endpoint.network.clone(), |network| network.id.to_string())
     }
 
     pub(super) fn modify_network_endpoints(
@@ -187,6 +132,9 @@ impl Runtime {
                     ));
                 }
             };
+            if container_state.started_at.is_none() {
+                self.prefer_names_to_short_prefixes(&mut endpoints);
+            }
             edit_endpoints(&record, &mut endpoints)?;
             // If no network is left, switch to `NetworkMode::None`, so that the container stays disconnected after its next start.
             record.config.network = if endpoints.is_empty() { NetworkMode::None } else { NetworkMode::Endpoints };

@@ -10,6 +10,7 @@ mod ipc;
 mod labels;
 mod links;
 pub(crate) mod network;
+mod network_references;
 pub(crate) mod recovery;
 pub(crate) mod remove;
 mod shared_files;

@@ -112,7 +112,7 @@ impl Runtime {
             return Ok(Launched::default());
         }
         Operation::Start.check_allowed_in_status(status, name_or_id)?;
-        let (record, state) = self.load_record_and_state(&id)?.ok_or_else(not_found_error)?;
+        let (mut record, state) = self.load_record_and_state(&id)?.ok_or_else(not_found_error)?;
         if record.config.memory_files.len() + record.config.secret_env.len() != secret_contents.len() {
             return Err(Error::FilesMissing(name_or_id.to_owned()));
         }
@@ -121,6 +121,9 @@ impl Runtime {
         }
         for (name, value) in record.config.secret_env.iter().zip(&secret_contents[record.config.memory_files.len()..]) {
             validate_secret_variable(name, value)?;
+        }
+        if state.started_at.is_none() {
+            self.resolve_short_prefixes(&mut record)?;
         }
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");

@@ -1,5 +1,6 @@
 //! `POST /networks/ID/connect` and `POST /networks/ID/disconnect`.
 
+use skep_common::names::SHORT_ID_LENGTH;
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, NetworkMode};
 
@@ -106,7 +107,9 @@ impl Engine {
     /// Fails if `network` names a swarm network that the container is not on. The runtime does not know such a name, and would read it as
     /// the ID prefix of another network.
     async fn reject_unconnected_swarm_network(&self, network: &str, container: &str) -> Result<()> {
-        if !self.is_in_swarm() || network == "default" || skep_common::names::is_id(network) {
+        // An ID as `network ls` prints it must not wait for an agent that hangs.
+        let is_local_id = network.len() >= SHORT_ID_LENGTH && network.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if is_local_id || network == "default" || !self.is_in_swarm() {
             return Ok(());
         }
         let (engine, container) = (self.clone(), container.to_owned());

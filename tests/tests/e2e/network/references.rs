@@ -196,3 +196,24 @@ fn stopped_container_starts_after_it_is_connected_to_an_overlay_that_replaced_it
     node.skep(&["network", "connect", "backend", "app"]).ok();
     assert!(node.skep(&["start", "-a", "app"]).ok().contains("10.91.0."));
 }
+
+#[test]
+fn short_id_prefix_becomes_a_name_only_until_the_first_start() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    node.skep(&["network", "create", "public"]).ok();
+    for (network, subnet_prefix) in [("bridge", "10.91.0."), ("public", "10.92.0.")] {
+        let id = node.skep(&["network", "inspect", "-f", "{{.Id}}", network]).ok();
+        let name = &id[..8];
+        let containers = [(); 3].map(|()| node.skep(&["create", "--network", name, "busybox", "ip", "address"]).ok());
+        let [started, _, connected] = &containers;
+        node.skep(&["start", "-a", started]).ok();
+        node.skep(&["network", "create", "--internal", "--subnet", &format!("{subnet_prefix}0/24"), name]).ok();
+        node.skep(&["network", "connect", name, connected]).ok();
+        for container in &containers {
+            let addresses = node.skep(&["start", "-a", container]).ok();
+            assert_eq!(addresses.contains(subnet_prefix), container != started, "{addresses}");
+            assert!(addresses.contains("eth0") && !addresses.contains("eth1"), "{addresses}");
+        }
+    }
+}
