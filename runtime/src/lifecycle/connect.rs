@@ -63,7 +63,7 @@ impl Runtime {
                     *existing_endpoint = endpoint;
                     return Ok(());
                 }
-                let network = endpoint.network_name.unwrap_or(endpoint.network);
+                let network = endpoint.display_name().to_owned();
                 return Err(Error::AlreadyConnected { container: record.name.clone(), network });
             }
             endpoints.push(endpoint);

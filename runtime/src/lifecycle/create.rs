@@ -68,12 +68,7 @@ impl Runtime {
         let mut resolved_config = resolve::merge_with_image_config(&config, &image.config)?;
         validate_container_config(&config)?;
         self.resolve_namespace_owners(&mut config);
-        for endpoint in &mut config.endpoints {
-            match will_start {
-                true => self.record_network_name(endpoint),
-                false => self.record_provisional_network_name(endpoint),
-            }
-        }
+        config.endpoints.iter_mut().for_each(|endpoint| self.record_provisional_network_name(endpoint));
         resolved_config.own_ids = self.inherited_id_range(&config)?;
         let id = match config.id.take() {
             Some(id) if skep_common::names::is_id(&id) && !self.container_paths(&id).directory.exists() => id,

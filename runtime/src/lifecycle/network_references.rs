@@ -68,7 +68,7 @@ impl Runtime {
         }
     }
 
-    /// Like [`Self::record_network_name`], for a container that starts later. A short prefix is not expanded yet, because it may be the
+    /// Like [`Self::record_network_name`], for a new container. A short prefix is not expanded yet, because it may be the
     /// name of a network that the user creates before the start.
     pub(super) fn record_provisional_network_name(&self, endpoint: &mut EndpointConfig) {
         let reference = endpoint.network.clone();
@@ -88,19 +88,22 @@ impl Runtime {
         }
     }
 
-    /// Stores which network each short prefix refers to, at a container's first start. The caller holds the container's lock.
-    pub(super) fn resolve_short_prefixes(&self, record: &mut ContainerRecord) -> Result<()> {
-        let endpoints = &mut record.config.endpoints;
-        if !endpoints.iter().any(has_short_prefix) {
-            return Ok(());
+    /// Stores which network each short prefix refers to, at a container's first start. Returns the previous record if it had such a
+    /// prefix. The caller holds the container's lock.
+    pub(super) fn resolve_short_prefixes(&self, record: &mut ContainerRecord) -> Result<Option<ContainerRecord>> {
+        if !record.config.endpoints.iter().any(has_short_prefix) {
+            return Ok(None);
         }
+        let previous_record = record.clone();
+        let endpoints = &mut record.config.endpoints;
         self.prefer_names_to_short_prefixes(endpoints);
         for endpoint in endpoints {
             if has_short_prefix(endpoint) && self.find_local_network(endpoint).is_ok() {
                 self.record_network_name(endpoint);
             }
         }
-        files::store_json(&self.container_paths(&record.id).config_file(), &*record)
+        files::store_json(&self.container_paths(&record.id).config_file(), &*record)?;
+        Ok(Some(previous_record))
     }
 }
 

@@ -122,9 +122,8 @@ impl Runtime {
         for (name, value) in record.config.secret_env.iter().zip(&secret_contents[record.config.memory_files.len()..]) {
             validate_secret_variable(name, value)?;
         }
-        if state.started_at.is_none() {
-            self.resolve_short_prefixes(&mut record)?;
-        }
+        let unresolved_record =
+            if state.started_at.is_none() { self.resolve_short_prefixes(&mut record)? } else { None };
         let attach = attach.map(|attach| Attach { stdin: attach.stdin && record.config.stdin_open, ..attach });
         tracing::info!(container.id = %id, "starting");
         let start_result = self.prepare_start(&record).and_then(|dns_sockets| {
@@ -152,7 +151,16 @@ impl Runtime {
                 let session = session.with_settings(record.config.tty, attach.stdin, warnings.clone());
                 Ok(Launched { session: Some(session), warnings })
             }
-            Err(error) => Err(self.clean_up_failed_start(&record, error)),
+            Err(error) => {
+                // Before the next attempt, the user may create a network whose name was read as an ID prefix.
+                if let Some(unresolved_record) = unresolved_record
+                    && let Err(failure) =
+                        files::store_json(&self.container_paths(&id).config_file(), &unresolved_record)
+                {
+                    tracing::warn!(container.id = %id, error = %DisplayChain(&failure), "cannot restore the network names after a failed start");
+                }
+                Err(self.clean_up_failed_start(&record, error))
+            }
         }
     }
 

@@ -217,3 +217,22 @@ fn short_id_prefix_becomes_a_name_only_until_the_first_start() {
         }
     }
 }
+
+#[test]
+fn failed_first_start_does_not_bind_a_short_id_prefix() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let other_id = node.skep(&["network", "create", "--subnet", "10.92.0.0/24", "public"]).ok();
+    let name = &other_id[..8];
+    node.skep(&["create", "--name", "created", "--network", name, "--network", "later", "busybox", "ip", "address"])
+        .ok();
+    node.skep(&["start", "created"]).fails_saying(1, &["network later not found"]);
+    node.skep(&["run", "--name", "run", "--network", name, "--ip", "10.91.0.9", "busybox", "ip", "address"])
+        .fails_saying(125, &["cannot be used on network public"]);
+    node.skep(&["network", "create", "--internal", "--subnet", "10.91.0.0/24", name]).ok();
+    node.skep(&["network", "create", "--internal", "later"]).ok();
+    for container in ["created", "run"] {
+        let addresses = node.skep(&["start", "-a", container]).ok();
+        assert!(addresses.contains("10.91.0.") && !addresses.contains("10.92.0."), "{addresses}");
+    }
+}
