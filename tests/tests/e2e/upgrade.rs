@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_tests::http::Connection;
 use skep_tests::images::tutorial::welcome;
 use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND, THIRD};
 use skep_tests::swarm::{self, containers, wait_mesh, wait_running, wait_status};
@@ -50,6 +51,22 @@ pub(crate) fn processes(lab: &Lab, service: &str) -> BTreeMap<String, String> {
     lab.nodes.iter().flat_map(|node| of_service(node).map(|name| process(node, name)).collect::<Vec<_>>()).collect()
 }
 
+/// A client that keeps one connection to each node, and reports a failure when one breaks.
+fn persistent_client(lab: &Lab, port: u16) -> swarm::Client<'_> {
+    let mut connections = BTreeMap::new();
+    Box::new(move |node| {
+        let address = node.at(port);
+        let connect = || lab.node(1).namespace.inside(move || Connection::to(address));
+        let mut connection =
+            connections.remove(&node.name).map_or_else(connect, Ok).map_err(|error| format!("connect: {error:#}"))?;
+        let response =
+            connection.ask("GET", "/lasting", "").map_err(|error| format!("established connection: {error:#}"))?;
+        assert_eq!(response.status, 200);
+        connections.insert(node.name.clone(), connection);
+        Ok(())
+    })
+}
+
 fn upgrade_a_running_swarm(earlier: Earlier) {
     let mut lab = Lab::new(3).unwrap().patient();
     let releases = Releases::of(&lab, earlier);
@@ -87,7 +104,13 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
     let registries = one.registries.display().to_string();
     let use_new_feature = || lab.node(2).skep(&["config", "create", "registries", &registries]);
 
-    swarm::visited(&lab, 8080, || {
+    let mut clients = vec![swarm::passer_by(&lab, 8080)];
+    // The first release has no conntrack zones in tasks, and each node's upgrade resets established connections once.
+    let allowed_resets = if earlier.commit == FIRST.commit { lab.nodes.len() } else { 0 };
+    if allowed_resets == 0 {
+        clients.extend((0..3).map(|_| persistent_client(&lab, 8080)));
+    }
+    let ((), failures) = swarm::under_load(&lab.nodes, clients, || {
         let three = lab.node(3);
         // Upgrade the leader first.
         upgrade(one, lab.node(2));
@@ -103,6 +126,8 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
         assert!(created.code == 0 || created.stderr.contains("every manager"), "{created}");
         upgrade(three, one);
     });
+    assert!(failures.len() <= allowed_resets, "{failures:#?}");
+    assert!(failures.iter().all(|failure| failure.contains("Connection reset")), "{failures:#?}");
     assert_eq!(processes(&lab, "web."), before, "nothing was started again");
 
     // Features of the new release work as soon as all managers run it.
