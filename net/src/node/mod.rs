@@ -503,6 +503,17 @@ impl Net {
         }
     }
 
+    /// Creates an empty status file if there is none. The agent calls this before it sets up networks, so that other processes wait for
+    /// [`Net::store_network_outcomes`] instead of assuming an agent that reports no status.
+    pub fn ensure_network_outcomes_file(&self) {
+        let path = self.paths.network_outcomes_file();
+        if !path.exists()
+            && let Err(error) = files::store_if_changed(&path, &BTreeMap::<String, Option<String>>::new())
+        {
+            tracing::warn!(%error, "cannot create the network status file");
+        }
+    }
+
     /// Publishes the status of the swarm's networks to other processes, by network ID: why the network could not be created, or `None` if
     /// it can be joined.
     pub fn store_network_outcomes(&self, outcomes: &BTreeMap<String, Option<String>>) {

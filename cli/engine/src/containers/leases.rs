@@ -10,6 +10,8 @@
 //! releases the lease.
 
 mod janitor;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -33,8 +35,8 @@ use crate::networks::ResolvedNetwork;
 const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a network before checking whether this node supports encrypted networks at all.
 const ENCRYPTION_PROBE_DELAY: Duration = Duration::from_secs(1);
-/// How long the agent may take to retry a failed network setup, or to report the outcome of one that is in progress.
-const OUTCOME_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the agent may take to retry a failed network setup.
+const SETUP_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// One address leased to one container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -277,8 +279,9 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
     loop {
         // A network is recorded before it is created, and even if creation fails.
         let (is_network_recorded, now) = (is_recorded()?, tokio::time::Instant::now());
+        // An agent from before 0.1.0 writes no status file, so its record has to suffice.
         let setup_outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
-        let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + OUTCOME_TIMEOUT;
+        let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + SETUP_RETRY_TIMEOUT;
         match setup_outcome {
             Some(None) if is_network_recorded => return Ok(()),
             // If this host has no record of the network yet, report its setup error only after the full deadline. The setup may be waiting
@@ -286,8 +289,13 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
             Some(Some(reason)) if is_network_recorded && has_timed_out() || now > deadline => {
                 return Err(Error::new(ErrorKind::Unavailable, reason));
             }
-            None if is_network_recorded && has_timed_out() => return Ok(()),
-            _ if now > deadline => return Ok(net.inspect_network(network).map(drop)?),
+            _ if now > deadline => {
+                let seconds = NETWORK_READY_TIMEOUT.as_secs();
+                let message = format!(
+                    "the agent did not finish within {seconds} seconds: try again, or run `skep network doctor`"
+                );
+                return Err(Error::new(ErrorKind::Unavailable, message));
+            }
             _ => {}
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

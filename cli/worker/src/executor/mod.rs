@@ -456,6 +456,9 @@ impl Executor for NodeExecutor {
                 if let Some(engine) = engine {
                     engine.update_firewall(Some(&network));
                 }
+                if !network.tables.networks.is_empty() {
+                    state.runtime.net().ensure_network_outcomes_file();
+                }
                 let result = network::configure_data_plane(&state, &network);
                 state
                     .lock_networks()
