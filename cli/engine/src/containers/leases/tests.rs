@@ -1,5 +1,7 @@
 //! Tests of the wait for the agent to set up a swarm network.
 
+#![allow(clippy::unwrap_used)]
+
 use skep_net::NetPaths;
 
 use super::*;
