@@ -17,7 +17,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
-pub mod archive;
 mod auth;
 mod builder;
 mod compat;

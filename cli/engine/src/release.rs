@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use skep_common::archive::{Archive, Kind, Options};
 use skep_image::Digest;
-use skep_image::archive::{Archive, Kind, Options};
 use skep_worker::installation::BINARY_BYTES_MAX;
 pub use skep_worker::installation::{installed_binary, manifest, package_marker, prefix_of, previous_binary};
 

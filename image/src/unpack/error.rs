@@ -5,7 +5,7 @@ use std::io;
 use skep_common::ErrorKind;
 use thiserror::Error;
 
-use crate::archive::ArchiveError;
+use skep_common::archive::ArchiveError;
 
 /// Why a layer could not be unpacked. The layer's digest is added by the pull.
 #[derive(Debug, Error)]

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read};
 
 use super::error::UnpackError;
 use super::write::path_components;
-use crate::archive::{Archive, ArchiveError, Kind, Options, display_name};
+use skep_common::archive::{Archive, ArchiveError, Kind, Options, display_name};
 
 /// The maximum number of entries read.
 const FILES_MAX: usize = 100_000;
@@ -76,9 +76,7 @@ impl<R: BufRead> Read for ArchiveFiles<R> {
 /// Whether these first bytes of a file start a tar archive, compressed or not. One header is enough.
 pub(crate) fn is_archive(initial_bytes: &[u8]) -> bool {
     match super::decompress(initial_bytes) {
-        Ok((_, is_uncompressed)) => {
-            !is_uncompressed || Archive::new(initial_bytes, Options::IMAGE).read_header().is_ok()
-        }
+        Ok((_, is_uncompressed)) => !is_uncompressed || Archive::new(initial_bytes, Options::IMAGE).has_valid_start(),
         Err(_) => true,
     }
 }

@@ -7,10 +7,10 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use proptest::prelude::*;
+use skep_test_support::tar_builder::Builder;
 use tar::EntryType;
 
 use super::*;
-use crate::archive::tests::Builder;
 use crate::digest::Digest;
 
 struct Unpacked {

@@ -16,7 +16,7 @@ use skep_common::id_map::IdMap;
 use skep_common::overlay;
 
 use super::error::UnpackError;
-use crate::archive::{Archive, Entry, Kind, Options, display_name};
+use skep_common::archive::{Archive, Entry, Kind, Options, display_name};
 
 /// Maximum directory depth, which also bounds the open directories per layer.
 const DEPTH_MAX: usize = 255;

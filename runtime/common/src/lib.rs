@@ -7,6 +7,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
 mod architecture;
+pub mod archive;
 #[cfg(target_os = "linux")]
 pub mod attributes;
 #[cfg(target_os = "linux")]

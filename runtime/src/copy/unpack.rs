@@ -13,10 +13,10 @@ use nix::fcntl::{AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat, mknodat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat};
+use skep_common::archive::{Archive, Entry, Kind, Options};
 use skep_common::attributes::{self, Changes};
 use skep_common::files::{check_no_mounts_at, open_unless_mounted, remove_tree_at};
 use skep_common::names::random_id;
-use skep_image::archive::{Archive, Entry, Kind, Options};
 
 use super::capability::{self, CAPABILITY};
 use super::stopped_mounts::StoppedMounts;

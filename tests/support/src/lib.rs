@@ -6,3 +6,4 @@ pub mod docker_fields;
 pub mod formats;
 pub mod fuzz_bytes;
 pub mod fuzz_json;
+pub mod tar_builder;

@@ -5,13 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use flate2::read::GzEncoder;
 use serde::Deserialize;
 use serde_json::Value;
+use skep_common::archive::{Archive, Kind, Options};
 use skep_common::compression::{Compression, read_prefix};
 
 use super::protocol::{ClientMessage, send_content};
@@ -40,23 +41,23 @@ pub(super) fn send_layers(
     mut missing_layers: BTreeSet<String>,
 ) -> Result<Vec<u8>> {
     let mut spool_file = Spool::create()?;
-    let mut archive = tar::Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive));
-    for entry in archive.entries()? {
-        let entry = entry?;
+    let mut archive = Archive::new(BufReader::with_capacity(BUFFER_BYTES, archive), Options::IMAGE);
+    while let Some(entry) = archive.next_entry()? {
         // A link in the archive stands for a repeated layer, which is sent only once.
-        if !entry.header().entry_type().is_file() {
+        if entry.kind != Kind::File {
             continue;
         }
-        let name = entry.path()?.to_string_lossy().into_owned();
+        let name = String::from_utf8_lossy(&entry.path).into_owned();
+        ensure!(entry.sparse.is_none(), "{name} in the exported archive is a sparse file");
         let digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
         match digest.filter(|digest| diff_ids.contains(digest)) {
-            Some(diff_id) if missing_layers.remove(&diff_id) => send_layer(stream, &diff_id, entry)?,
+            Some(diff_id) if missing_layers.remove(&diff_id) => send_layer(stream, &diff_id, &mut archive)?,
             Some(_) => {}
-            None => spool_file.add(name, entry)?,
+            None => spool_file.add(name, &mut archive)?,
         }
     }
     // Drain the archive, because the exporting process fails if the trailing padding is not read.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    archive.read_trailing_padding(u64::MAX)?;
     let (config, layers) = spool_file.find_image(diff_ids)?;
     for (diff_id, name) in diff_ids.iter().zip(&layers) {
         if spool_file.files.contains_key(name) && missing_layers.remove(diff_id) {
@@ -97,12 +98,11 @@ impl Spool {
         Ok(Self { file, files: BTreeMap::new() })
     }
 
-    fn add(&mut self, name: String, content: impl Read) -> Result<()> {
+    fn add(&mut self, name: String, archive: &mut Archive<impl BufRead>) -> Result<()> {
         ensure!(self.files.len() < FILES_MAX, "the exported archive has more than {FILES_MAX} files");
         let offset = self.file.seek(SeekFrom::End(0))?;
-        let mut content = BufReader::with_capacity(BUFFER_BYTES, content);
-        let size = io::copy(&mut content, &mut self.file).context(Self::FAILURE)?;
-        self.files.insert(name, (offset, size));
+        archive.read_entry_data(u64::MAX, |chunk| self.file.write_all(chunk).context(Self::FAILURE))?;
+        self.files.insert(name, (offset, self.file.stream_position()? - offset));
         Ok(())
     }
 
@@ -191,5 +191,14 @@ mod tests {
             assert!(sent_layers(&archive, diff_id).unwrap_err().to_string().contains("lacks layer"));
         }
         assert!(sent_layers(&archive[..1536], "sha256:b").unwrap_err().to_string().contains("lacks manifest.json"));
+    }
+
+    #[test]
+    fn image_transfer_reports_an_archive_that_ends_inside_a_layer() {
+        for name in ["1/layer.tar", "blobs/sha256/a"] {
+            let archive = archive([(name, &[1; 2000]), ("2/layer.tar", b"top"), ("3/layer.tar", b"")]);
+            let error = sent_layers(&archive[..1024], "sha256:a").unwrap_err();
+            assert_eq!(error.to_string(), "the archive is truncated: it ends in the middle of an entry", "{name}");
+        }
     }
 }

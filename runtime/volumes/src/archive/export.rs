@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use skep_image::archive::RecordWriter;
+use skep_common::archive::RecordWriter;
 use tar::{EntryType, Header};
 
 use super::pax::{Records, format_time, xattr_key};

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{self, AtFlags, Mode};
 use rustix::io::Errno;
-use skep_image::archive::{Archive, Options};
+use skep_common::archive::{Archive, Options};
 
 use super::member::{Member, next_member, to_io_error};
 use crate::error::{Context, Error, Result, invalid_data};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, BufRead};
 
 use serde_bytes::ByteBuf;
-use skep_image::archive::{Archive, ArchiveError, Entry, Kind};
+use skep_common::archive::{Archive, ArchiveError, Entry, Kind};
 
 use super::acl::parse_acl;
 use super::pax::unescape_xattr_name;

@@ -1,6 +1,6 @@
 //! Tar archives of a tree.
 //!
-//! [`skep_image::archive`] reads tar archives. This module writes them, because the tar crate does not write PAX sparse files.
+//! [`skep_common::archive`] reads tar archives. This module writes them, because the tar crate does not write PAX sparse files.
 
 mod acl;
 mod export;
@@ -13,7 +13,7 @@ pub use import::import_tree;
 
 const BLOCK_BYTES: usize = 512;
 /// An export must not have more extents in one sparse file than an import accepts.
-const EXTENTS_MAX: usize = skep_image::archive::Options::VOLUME.sparse_runs_max;
+const EXTENTS_MAX: usize = skep_common::archive::Options::VOLUME.sparse_runs_max;
 
 /// The number of bytes from `length` to the next block boundary.
 fn padding(length: u64) -> usize {

@@ -59,7 +59,7 @@ pub(super) fn unescape_xattr_name(mut escaped_name: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use skep_image::archive::{Archive, Options};
+    use skep_common::archive::{Archive, Options};
 
     use super::*;
     use crate::tree::attributes::nanoseconds;

@@ -62,8 +62,8 @@ fn http_clients_and_dns_resolver_come_from_skep_http() {
 }
 
 #[test]
-fn tar_archive_reader_is_used_only_in_the_client_image_archive_module() {
-    assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &["cli/client/src/images/archive.rs"]);
+fn product_code_does_not_use_the_reader_of_the_tar_crate() {
+    assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &[]);
 }
 
 /// These words say nothing about a value. Use `request`, `response`, `output`, `event`, `timeout`, `env` and the like.

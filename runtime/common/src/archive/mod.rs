@@ -4,7 +4,7 @@
 //! at newlines, which attribute values may contain, and lacks PAX sparse files. Where readers are known to disagree about an
 //! archive (CVE-2025-62518, RUSTSEC-2026-0068), this one follows Go's `archive/tar` or rejects the archive.
 //!
-//! Names are returned as stored. A caller that writes files must resolve them with [`skep_common::confined`].
+//! Names are returned as stored. A caller that writes files must resolve them with [`crate::confined`].
 
 mod entry;
 mod error;
@@ -14,11 +14,9 @@ mod record;
 mod sparse;
 
 pub use entry::{Entry, Kind};
-pub use error::ArchiveError;
+pub use error::{ArchiveError, display_name};
 pub use reader::Archive;
 pub use record::RecordWriter;
-
-pub(crate) use error::display_name;
 
 /// The rules and limits that depend on what an archive is used for.
 #[derive(Debug, Clone, Copy)]
@@ -77,4 +75,4 @@ enum EndMarker {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

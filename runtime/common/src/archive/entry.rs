@@ -72,6 +72,7 @@ impl Entry {
     ///
     /// # Errors
     /// The header has no valid device number.
+    #[cfg(target_os = "linux")]
     pub fn device_number(&self) -> Result<u64, ArchiveError> {
         match self.device {
             (Some(major), Some(minor)) => Ok(rustix::fs::makedev(major, minor)),

@@ -119,8 +119,16 @@ impl<R: BufRead> Archive<R> {
         Ok(length)
     }
 
+    /// Reads only the first block, and returns whether it can start an archive. The entry that it describes may be incomplete.
+    pub fn has_valid_start(mut self) -> bool {
+        self.read_header().is_ok()
+    }
+
     /// Reads the padding after the end of the archive, because the digest covers it.
-    pub(crate) fn read_trailing_padding(mut self, bytes_max: u64) -> Result<(), ArchiveError> {
+    ///
+    /// # Errors
+    /// The input fails, or has more than `bytes_max` bytes left.
+    pub fn read_trailing_padding(mut self, bytes_max: u64) -> Result<(), ArchiveError> {
         let mut bytes_read = 0;
         loop {
             let buffered_len = self.reader.fill_buf().map_err(ArchiveError::Read)?.len();
@@ -193,7 +201,7 @@ impl<R: BufRead> Archive<R> {
         Ok(())
     }
 
-    pub(crate) fn read_header(&mut self) -> Result<Option<Header>, ArchiveError> {
+    fn read_header(&mut self) -> Result<Option<Header>, ArchiveError> {
         let Some(block) = self.read_tar_block()? else { return Ok(None) };
         if block == [0; BLOCK] {
             return self.read_end_marker().map(|()| None);
@@ -325,6 +333,13 @@ impl<R: BufRead> Archive<R> {
                 return Ok(data_runs);
             }
         }
+    }
+}
+
+/// Reads the current entry's data, as [`Archive::read_data`] does.
+impl<R: BufRead> io::Read for Archive<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Ok(self.read_data(buffer)?)
     }
 }
 

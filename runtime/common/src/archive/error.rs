@@ -4,7 +4,6 @@ use std::io;
 
 /// Why an archive could not be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ArchiveError {
     /// The input ends too early.
     #[error("the archive is truncated: {0}")]
@@ -38,7 +37,7 @@ impl From<ArchiveError> for io::Error {
 }
 
 /// An entry's name for a message: readable, and not longer than a line or two.
-pub(crate) fn display_name(name: &[u8]) -> String {
+pub fn display_name(name: &[u8]) -> String {
     const SHOWN_BYTES: usize = 200;
     let text = String::from_utf8_lossy(&name[..name.len().min(SHOWN_BYTES)]).into_owned();
     if name.len() > SHOWN_BYTES { text + "…" } else { text }
