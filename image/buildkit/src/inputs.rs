@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use skep_common::compression::{Compression, has_tar_magic, read_prefix};
+use skep_common::compression::{Compression, is_plain_tar, read_prefix};
 use skep_image::Digest;
 
 use super::directory::Directory;
@@ -74,7 +74,7 @@ impl BuildInputs {
     /// Uses stdin either as a context archive or as a Dockerfile without a context, depending on its first bytes.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
         let prefix = read_prefix(&mut input).map_err(Error::Pipe)?;
-        let is_archive = has_tar_magic(&prefix) || Compression::detect(&prefix).is_some();
+        let is_archive = is_plain_tar(&prefix) || Compression::detect(&prefix).is_some();
         let input = Box::new(io::Cursor::new(prefix).chain(input));
         if !is_archive {
             if file.is_some() {

@@ -4,6 +4,10 @@
 use std::io::{self, BufRead, Read};
 use std::ops::Range;
 
+use crate::archive::{Archive, Options};
+
+/// The size of a tar header.
+const PREFIX_BYTES: usize = 512;
 /// The position of `ustar` in a POSIX or GNU tar header.
 const TAR_MAGIC_RANGE: Range<usize> = 257..262;
 
@@ -24,10 +28,12 @@ impl Compression {
     /// Detects the format from the result of [`read_prefix`]. Returns `None` for uncompressed data.
     pub fn detect(prefix: &[u8]) -> Option<Self> {
         match prefix {
+            // A plain tar starts with a file name, which can start with any of the magic numbers.
+            _ if is_valid_tar_header(prefix) => None,
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            // A block, or the end of an empty stream. These bytes can also be the start of the first file name in a plain tar.
+            // A block, or the end of an empty stream.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
-                (!has_tar_magic(prefix)).then_some(Self::Bzip2)
+                Some(Self::Bzip2)
             }
             [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
             // A frame, or a skippable frame.
@@ -42,14 +48,19 @@ impl Compression {
 /// # Errors
 /// The stream cannot be read.
 pub fn read_prefix(stream: &mut impl Read) -> io::Result<Vec<u8>> {
-    let mut prefix = Vec::with_capacity(TAR_MAGIC_RANGE.end);
-    stream.take(TAR_MAGIC_RANGE.end as u64).read_to_end(&mut prefix)?;
+    let mut prefix = Vec::with_capacity(PREFIX_BYTES);
+    stream.take(PREFIX_BYTES as u64).read_to_end(&mut prefix)?;
     Ok(prefix)
 }
 
-/// Whether the result of [`read_prefix`] is the start of a POSIX or GNU tar header.
-pub fn has_tar_magic(prefix: &[u8]) -> bool {
-    prefix.get(TAR_MAGIC_RANGE) == Some(b"ustar")
+/// Whether the result of [`read_prefix`] starts a plain tar archive, even a damaged one. V7 archives have no magic, so only their header's
+/// checksum identifies them.
+pub fn is_plain_tar(prefix: &[u8]) -> bool {
+    prefix.get(TAR_MAGIC_RANGE) == Some(b"ustar") || is_valid_tar_header(prefix)
+}
+
+fn is_valid_tar_header(prefix: &[u8]) -> bool {
+    prefix.first().is_some_and(|byte| *byte != 0) && Archive::new(prefix, Options::FILES).has_valid_start()
 }
 
 /// Decompresses one stream after another. Zeros may follow the last one, because bsdtar pads its output with them. Zeros between streams
@@ -130,11 +141,22 @@ mod tests {
     }
 
     #[test]
-    fn tar_whose_first_file_name_is_the_bzip2_magic_is_uncompressed() {
-        let mut header = [0; 512];
-        header[..10].copy_from_slice(b"BZh91AY&SY");
-        assert_eq!(detect(&header[..]), Some(Compression::Bzip2));
-        header[TAR_MAGIC_RANGE].copy_from_slice(b"ustar");
-        assert_eq!(detect(&header[..]), None);
+    fn tar_whose_first_file_name_is_a_compression_magic_is_uncompressed() {
+        for name in [&b"\x1f\x8b"[..], b"BZh91AY&SY", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd", b"P*M\x18"] {
+            for mut header in [tar::Header::new_old(), tar::Header::new_ustar(), tar::Header::new_gnu()] {
+                header.as_old_mut().name[..name.len()].copy_from_slice(name);
+                assert!(detect(&header.as_bytes()[..]).is_some(), "{name:?} without a checksum");
+                header.set_cksum();
+                assert_eq!(detect(&header.as_bytes()[..]), None, "{name:?}");
+                assert!(is_plain_tar(header.as_bytes()));
+            }
+        }
+    }
+
+    #[test]
+    fn empty_input_and_text_are_not_tar_archives() {
+        for prefix in [&b""[..], b"FROM scratch\n", &[b'#'; PREFIX_BYTES]] {
+            assert!(!is_plain_tar(prefix), "{prefix:?}");
+        }
     }
 }
