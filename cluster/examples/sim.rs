@@ -13,7 +13,7 @@ use skep_cluster::model::{NodeAvailability, UpdateConfig};
 use skep_cluster::sim::{Fate, World, image, on_network, published, replicated, scale};
 
 /// The number of rounds within which the swarm must converge.
-const HEALING: usize = 3600;
+const CONVERGENCE_ROUNDS: usize = 3600;
 /// The number of tasks behind a published port.
 const FRONT: u64 = 20;
 const IMAGES: [&str; 3] = ["web:1", "web:2", "web:bad"];
@@ -70,7 +70,7 @@ fn run() -> Result<bool, String> {
     error_suffix(world.update_service("web", image("web:3")));
     error_suffix(world.update_service("web", scale(tasks)));
     println!("       every node is back, and web:3 is wanted");
-    let healed = (1..=HEALING).find(|_| {
+    let healed = (1..=CONVERGENCE_ROUNDS).find(|_| {
         world.tick();
         is_whole(&world, tasks)
     });

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The base modules that every module may use: the generated types, the model, errors, the injected clock and RNG, metrics and tracing.
-const GROUND: [&str; 14] = [
+const BASE_MODULES: [&str; 14] = [
     "liveness",
     "api",
     "catalog",
@@ -108,7 +108,7 @@ fn cluster_modules_import_only_their_allowed_modules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut rules: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (part, allowed) in RULES.into_iter().chain([("control", CONTROL.as_slice())]) {
-        rules.insert(part, allowed.iter().copied().chain(GROUND).chain([part]).collect());
+        rules.insert(part, allowed.iter().copied().chain(BASE_MODULES).chain([part]).collect());
     }
     // The base modules must not import the modules built on them.
     rules.insert("model", BTreeSet::from(["api", "id", "model"]));

@@ -65,7 +65,7 @@ pub fn of(node: &Node) -> Vec<String> {
 /// nodes, rules and virtual servers. Dynamically learned entries are excluded.
 #[must_use]
 pub fn kernel_state(node: &Node) -> BTreeSet<String> {
-    const QUESTIONS: [&[&str]; 8] = [
+    const QUERIES: [&[&str]; 8] = [
         &["ip", "-br", "link"],
         &["ip", "-br", "addr"],
         &["ip", "route"],
@@ -81,7 +81,7 @@ pub fn kernel_state(node: &Node) -> BTreeSet<String> {
     for file in std::iter::once(node_netns).chain(others) {
         let net = format!("--net={}", file.display());
         let netns_name = file.file_name().unwrap_or_default().display().to_string();
-        for query in QUESTIONS {
+        for query in QUERIES {
             // Not every kernel has IPVS.
             let output = crate::program::tool(&[&["nsenter", &net], query].concat()).unwrap_or_default();
             let lines = output.lines().filter(|line| query[0] != "bridge" || line.contains("permanent"));

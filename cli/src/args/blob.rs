@@ -11,11 +11,11 @@ use super::{ListFlags, ProgressFlags};
 pub(crate) trait Kind: Debug + Send + Sync + 'static {
     /// Flags of `create`.
     type Create: Args + Debug;
-    /// As texts call one.
+    /// The noun in help texts: `secret` or `config`.
     const NAME: &'static str;
-    /// As usages call one.
-    const PLACE: &'static str;
-    /// What `create` does.
+    /// The placeholder in usage lines: `SECRET` or `CONFIG`.
+    const VALUE_NAME: &'static str;
+    /// The help text of `create`.
     const CREATE: &'static str;
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct List {
 
 /// `inspect`
 #[derive(Debug, Args)]
-#[command(override_usage = format!("[OPTIONS] {0} [{0}...]", K::PLACE))]
+#[command(override_usage = format!("[OPTIONS] {0} [{0}...]", K::VALUE_NAME))]
 pub(crate) struct Inspect<K: Kind> {
     /// Format output using a custom template: 'json', or a Go template
     #[arg(short, long, value_name = "string")]
@@ -66,7 +66,7 @@ pub(crate) struct Inspect<K: Kind> {
     #[arg(long)]
     pub pretty: bool,
     /// Which.
-    #[arg(required = true, value_name = K::PLACE, help = format!("The {}s", K::NAME))]
+    #[arg(required = true, value_name = K::VALUE_NAME, help = format!("The {}s", K::NAME))]
     pub names: Vec<String>,
     #[arg(skip)]
     _kind: PhantomData<K>,
@@ -74,10 +74,10 @@ pub(crate) struct Inspect<K: Kind> {
 
 /// `rm`
 #[derive(Debug, Args)]
-#[command(override_usage = format!("{0} [{0}...]", K::PLACE))]
+#[command(override_usage = format!("{0} [{0}...]", K::VALUE_NAME))]
 pub(crate) struct Remove<K: Kind> {
     /// Which.
-    #[arg(required = true, value_name = K::PLACE, help = format!("The {}s", K::NAME))]
+    #[arg(required = true, value_name = K::VALUE_NAME, help = format!("The {}s", K::NAME))]
     pub names: Vec<String>,
     #[arg(skip)]
     _kind: PhantomData<K>,
@@ -85,7 +85,7 @@ pub(crate) struct Remove<K: Kind> {
 
 /// `update`
 #[derive(Debug, Args)]
-#[command(override_usage = format!("[OPTIONS] {} file|-", K::PLACE))]
+#[command(override_usage = format!("[OPTIONS] {} file|-", K::VALUE_NAME))]
 pub(crate) struct Update<K: Kind> {
     /// How to wait.
     #[command(flatten)]
@@ -94,7 +94,7 @@ pub(crate) struct Update<K: Kind> {
     #[arg(long, value_name = "string")]
     pub on_change: Option<String>,
     /// Which.
-    #[arg(value_name = K::PLACE, help = format!("The {}", K::NAME))]
+    #[arg(value_name = K::VALUE_NAME, help = format!("The {}", K::NAME))]
     pub name: String,
     /// File with the new content, or '-' for STDIN
     #[arg(value_name = "file|-")]
@@ -105,13 +105,13 @@ pub(crate) struct Update<K: Kind> {
 
 /// `rollback`
 #[derive(Debug, Args)]
-#[command(override_usage = format!("[OPTIONS] {} [VERSION]", K::PLACE))]
+#[command(override_usage = format!("[OPTIONS] {} [VERSION]", K::VALUE_NAME))]
 pub(crate) struct Rollback<K: Kind> {
     /// How to wait.
     #[command(flatten)]
     pub progress: ProgressFlags,
     /// Which.
-    #[arg(value_name = K::PLACE, help = format!("The {}", K::NAME))]
+    #[arg(value_name = K::VALUE_NAME, help = format!("The {}", K::NAME))]
     pub name: String,
     /// Version to restore (default: the previous one)
     #[arg(value_name = "VERSION")]
@@ -122,7 +122,7 @@ pub(crate) struct Rollback<K: Kind> {
 
 /// `history`
 #[derive(Debug, Args)]
-#[command(override_usage = format!("[OPTIONS] {}", K::PLACE))]
+#[command(override_usage = format!("[OPTIONS] {}", K::VALUE_NAME))]
 pub(crate) struct History<K: Kind> {
     /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
@@ -131,7 +131,7 @@ pub(crate) struct History<K: Kind> {
     #[arg(short, long)]
     pub quiet: bool,
     /// Which.
-    #[arg(value_name = K::PLACE, help = format!("The {}", K::NAME))]
+    #[arg(value_name = K::VALUE_NAME, help = format!("The {}", K::NAME))]
     pub name: String,
     #[arg(skip)]
     _kind: PhantomData<K>,

@@ -13,7 +13,7 @@ pub(crate) struct Compose {
     /// Which project.
     #[command(flatten)]
     pub project: ProjectFlags,
-    /// What to do with it.
+    /// The Compose subcommand.
     #[command(subcommand)]
     pub command: Command,
 }

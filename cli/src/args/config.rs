@@ -12,7 +12,7 @@ pub(crate) struct Config;
 impl Kind for Config {
     type Create = Create;
     const NAME: &'static str = "config";
-    const PLACE: &'static str = "CONFIG";
+    const VALUE_NAME: &'static str = "CONFIG";
     const CREATE: &'static str = "Create a config from a file or STDIN";
 }
 

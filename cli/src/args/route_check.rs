@@ -32,7 +32,7 @@ pub(crate) struct Inputs {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Check {
-    /// What to read.
+    /// The Traefik configuration to read.
     #[command(flatten)]
     pub inputs: Inputs,
     /// Format the report as "json", or with a Go template
@@ -44,7 +44,7 @@ pub(crate) struct Check {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Import {
-    /// What to read.
+    /// The Traefik configuration to read.
     #[command(flatten)]
     pub inputs: Inputs,
     /// Remove the imported configuration

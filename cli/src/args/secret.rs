@@ -12,7 +12,7 @@ pub(crate) struct Secret;
 impl Kind for Secret {
     type Create = Create;
     const NAME: &'static str = "secret";
-    const PLACE: &'static str = "SECRET";
+    const VALUE_NAME: &'static str = "SECRET";
     const CREATE: &'static str = "Create a secret from a file or STDIN as content";
 }
 

@@ -34,7 +34,7 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
         Some((slot_number, last_writer.node_id.to_string()))
     });
     // A machine that has joined again still has its volumes.
-    let rejoined_slots = recorded_nodes
+    let slots_on_rejoined_nodes = recorded_nodes
         .iter()
         .filter_map(|(slot, node)| Some((*slot, context.view.find_rejoined_node(node)?.id.to_string())));
     let returned_slots = slots.iter().filter_map(Slot::current_task).filter(|task| {
@@ -46,7 +46,7 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
             && context.view.find_rejoined_node(&task.node_id).is_none()
     });
     let returned_slots = returned_slots.map(|task| (task.slot, task.node_id.to_string()));
-    let node_corrections: Vec<_> = node_corrections.chain(returned_slots).chain(rejoined_slots).collect();
+    let node_corrections: Vec<_> = node_corrections.chain(returned_slots).chain(slots_on_rejoined_nodes).collect();
     if node_corrections.is_empty() && recorded_nodes.values().all(|node| node_exists(node)) {
         return None;
     }

@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 use super::*;
 use crate::env::{AgentEnv, Chance, SeededRng};
 use crate::raft::types::Transaction;
-use crate::sim::managers::{Disk as SimulatedDisk, Ill};
+use crate::sim::managers::{Disk as SimulatedDisk, DiskFault};
 
 /// A simulated host's log, and the entries that it must recover.
 struct Machine {
@@ -22,7 +22,7 @@ struct Machine {
     term: u64,
 }
 
-const ILLS: [Ill; 4] = [Ill::Nothing, Ill::Failing, Ill::Failing, Ill::Full];
+const DISK_FAULTS: [DiskFault; 4] = [DiskFault::Nothing, DiskFault::Failing, DiskFault::Failing, DiskFault::Full];
 
 fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(LogFile, InMemoryLog), RaftError> {
     let files = Arc::new(disk.mounted(power.clone(), TaskTracker::new()));
@@ -98,7 +98,7 @@ fn acknowledged_raft_entries_survive_io_errors_full_disk_and_power_loss() {
                     host.begin_again(seed);
                 }
                 2 => host.disk.lose_power_in(host.rng.number() % 8),
-                3..6 => host.disk.set_ill(ILLS[usize::try_from(host.rng.number() % 4).unwrap()]),
+                3..6 => host.disk.set_ill(DISK_FAULTS[usize::try_from(host.rng.number() % 4).unwrap()]),
                 6 => host.copy(),
                 _ if host.power.is_cancelled() => host.begin_again(seed),
                 _ => host.append(),

@@ -22,7 +22,7 @@ use crate::model::{Cluster, ClusterSpec, NodeRole, Task};
 use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
 use crate::raft::{MembershipService, SystemFiles, codec};
-use crate::sim::managers::{Disk, Ill};
+use crate::sim::managers::{Disk, DiskFault};
 use crate::store::{LEVEL, create};
 use crate::transport::{Caller, Credentials, Peer, Tls};
 
@@ -209,7 +209,7 @@ async fn raft_propose_returns_stopped_on_disk_error_only_if_raft_has_failed() {
         let disk = Disk::new(Arc::new(SeededRng::new(seed)), AgentEnv::system().clock);
         let node = lonely(Arc::new(disk.mounted(CancellationToken::new(), TaskTracker::new()))).await;
         node.propose(Vec::new()).await.unwrap();
-        disk.set_ill(Ill::Failing);
+        disk.set_ill(DiskFault::Failing);
         // The preallocation for this entry takes many writes, so one of them fails.
         let result = node.propose(vec![create(Task { id: "t".repeat(1 << 20).into(), ..Task::default() })]).await;
         disk.heal();

@@ -7,7 +7,7 @@ use super::*;
 use crate::model::{RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateState};
 
 /// How far the clock is set back.
-const BACK: i64 = 900 * SECOND;
+const CLOCK_STEP_BACK: i64 = 900 * SECOND;
 
 fn one_by_one(mut spec: ServiceSpec) -> ServiceSpec {
     spec.update = Some(UpdateConfig { parallelism: 1, ..UpdateConfig::default() });
@@ -21,7 +21,7 @@ fn rolling_update_keeps_its_pace_when_the_clock_is_set_back() {
     world.ticks(8);
     world.update_service("s", image("v2")).unwrap();
     world.ticks(4);
-    world.set_clock_back(BACK);
+    world.set_clock_back(CLOCK_STEP_BACK);
     let mut fewest = usize::MAX;
     for _ in 0..120 {
         world.tick();
@@ -40,7 +40,7 @@ fn failing_update_pauses_when_the_clock_is_set_back() {
     world.ticks(8);
     world.update_service("s", image("bad")).unwrap();
     world.ticks(1);
-    world.set_clock_back(BACK);
+    world.set_clock_back(CLOCK_STEP_BACK);
     world.ticks(60);
     assert_eq!(world.view.services()["s"].update_state(), UpdateState::Paused);
     assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 5)]));
@@ -58,7 +58,7 @@ fn restart_delay_is_not_extended_when_the_clock_is_set_back() {
         .with(&task.id, |container| (container.running, container.exit_code) = (false, 1));
     world.ticks(3);
     assert!(world.up("s").is_empty());
-    world.set_clock_back(BACK);
+    world.set_clock_back(CLOCK_STEP_BACK);
     world.ticks(14);
     assert_eq!(world.up("s").len(), 1);
 }
@@ -76,7 +76,7 @@ fn replacement_waits_only_a_minute_for_an_old_task_that_does_not_stop() {
     world.commit(vec![crate::store::update(paused)]);
     world.update_service("s", image("v2")).unwrap();
     world.ticks(3);
-    world.set_clock_back(BACK);
+    world.set_clock_back(CLOCK_STEP_BACK);
     world.ticks(70);
     assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 1)]));
     assert_eq!(world.view.tasks()[&old.id].state(), TaskState::Running, "as far as anybody knows");
@@ -87,9 +87,9 @@ fn periodic_rebalance_continues_when_the_clock_is_set_back() {
     let mut world = World::new(1, 0);
     world.add_service("s", ServiceSpec { rebalance: true, ..replicated(2, "x") }).unwrap();
     world.ticks(5);
-    world.pass(BACK);
+    world.pass(CLOCK_STEP_BACK);
     world.ticks(2);
-    world.set_clock_back(BACK);
+    world.set_clock_back(CLOCK_STEP_BACK);
     world.add_node("node1");
     world.ticks(320);
     assert!(world.up("s").iter().any(|task| task.node_id == "node1"));

@@ -15,11 +15,11 @@ use crate::model::{
 };
 
 /// The number of nodes that events affect. The other nodes have capacity for all tasks and one more.
-const TROUBLED: usize = 3;
+const FAULTY_NODE_COUNT: usize = 3;
 const SPARE: usize = 4;
 
 const NETWORKS: [&str; 2] = ["a", "b"];
-const GOOD: [&str; 3] = ["v0", "v1", "v2"];
+const WORKING_IMAGES: [&str; 3] = ["v0", "v1", "v2"];
 const BAD: [(&str, Fate); 3] = [("fails", Fate::Fails), ("missing", Fate::IsRejected), ("ill", Fate::NeverReady)];
 
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ enum Event {
 
 /// Random events, each with the number of seconds that pass after it.
 fn events(images: Vec<&'static str>) -> impl Strategy<Value = Vec<(Event, usize)>> {
-    let node = || (0..TROUBLED).prop_map(|number| format!("node{number}"));
+    let node = || (0..FAULTY_NODE_COUNT).prop_map(|number| format!("node{number}"));
     let availability = select(vec![NodeAvailability::Active, NodeAvailability::Pause, NodeAvailability::Drain]);
     let event = prop_oneof![
         4 => select(images).prop_map(Event::Image),
@@ -88,7 +88,7 @@ prop_compose! {
 }
 
 fn spec(kind: Kind, config: UpdateConfig) -> ServiceSpec {
-    let mut spec = if kind.has_volume && !kind.is_global { stateful(2) } else { replicated(2, GOOD[0]) };
+    let mut spec = if kind.has_volume && !kind.is_global { stateful(2) } else { replicated(2, WORKING_IMAGES[0]) };
     spec.update = Some(config);
     spec.rollback = Some(UpdateConfig { parallelism: 1, order: config.order, ..UpdateConfig::default() });
     match kind.is_global {
@@ -103,11 +103,11 @@ fn service(world: &World) -> &Service {
 }
 
 fn live_through(spec: ServiceSpec, events: Vec<(Event, usize)>) -> World {
-    let mut world = World::new(TROUBLED, 0);
+    let mut world = World::new(FAULTY_NODE_COUNT, 0);
     NETWORKS.into_iter().for_each(|name| world.add_network(name, false));
     world.add_service("s", on_network(spec, NETWORKS[0])).unwrap();
     world.ticks(8);
-    (TROUBLED..TROUBLED + SPARE).for_each(|number| world.add_node(&format!("node{number}")));
+    (FAULTY_NODE_COUNT..FAULTY_NODE_COUNT + SPARE).for_each(|number| world.add_node(&format!("node{number}")));
     BAD.into_iter().for_each(|(image, outcome)| world.set_fate(image, outcome));
     for (event, seconds) in events {
         // The control API rejects events that are invalid in the current state.
@@ -160,7 +160,7 @@ fn is_as_wanted(world: &World) -> bool {
 
 /// Checks that the service converges. Only nodes that hold its tasks' volumes are brought back.
 fn gets_there(mut world: World) -> Result<(), TestCaseError> {
-    for node in (0..TROUBLED).map(|number| format!("node{number}")) {
+    for node in (0..FAULTY_NODE_COUNT).map(|number| format!("node{number}")) {
         if service(&world).spec.volume_affinity {
             world.heal(&node);
             world.set_availability(&node, NodeAvailability::Active).unwrap();
@@ -189,7 +189,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn valid_service_updates_converge_under_random_events(kind in kinds(), config in configs(), events in events(GOOD.to_vec())) {
+    fn valid_service_updates_converge_under_random_events(kind in kinds(), config in configs(), events in events(WORKING_IMAGES.to_vec())) {
         gets_there(live_through(spec(kind, config), events))?;
     }
 
@@ -198,7 +198,7 @@ proptest! {
         kind in kinds(),
         config in configs(),
         progress_deadline_ns in select(vec![0, 15 * SECOND]),
-        events in events(BAD.iter().map(|(image, _)| *image).chain([GOOD[1]]).collect()),
+        events in events(BAD.iter().map(|(image, _)| *image).chain([WORKING_IMAGES[1]]).collect()),
     ) {
         let mut world = live_through(spec(kind, UpdateConfig { progress_deadline_ns, ..config }), events);
         let mend = |spec: &mut ServiceSpec| (spec.task.container.image, spec.update) = ("mended".into(), Some(config));

@@ -14,7 +14,7 @@ use crate::store::{LEVEL, create, remove, update};
 use crate::volumes::{distrust_saved_volumes, loss};
 
 /// Long enough for a restart or the update of one slot.
-const SETTLE: usize = 20;
+const CONVERGENCE_ROUNDS: usize = 20;
 
 type Damage = fn(&mut Disk);
 
@@ -33,19 +33,19 @@ fn world_with(nodes: usize, spec: ServiceSpec) -> World {
 
 fn deploy(world: &mut World, name: &str, spec: ServiceSpec) {
     world.add_service(name, spec).unwrap();
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
 }
 
 fn change(world: &mut World, change: impl Fn(&mut ServiceSpec)) {
     world.update_service("s", change).unwrap();
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
 }
 
 fn change_cluster(world: &mut World, change: impl Fn(&mut Cluster)) {
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     change(&mut cluster);
     world.commit(vec![update(cluster)]);
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
 }
 
 /// Restarts node0 with a changed disk.
@@ -55,13 +55,13 @@ fn reboot(world: &mut World, change: impl FnOnce(&mut Disk)) {
     change(world.disk("node0"));
     world.ticks(2);
     world.heal("node0");
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
 }
 
 fn accept_loss(world: &mut World, volume: &str) -> Result<(), String> {
     let request = AcceptLossRequest { volume: volume.into(), ..AcceptLossRequest::default() };
     world.commit(loss::accept(&world.view, &request).map_err(|error| error.to_string())?.0);
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     Ok(())
 }
 
@@ -102,7 +102,7 @@ fn switch(world: &mut World, kind: VolumeOperationKind, volumes: &[&str]) {
         ..VolumeOperation::default()
     };
     world.commit(vec![world.view.put_record(&operation.id, details), create(operation)]);
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn task_waits_until_volume_data_returns_or_loss_is_accepted() {
         reboot(&mut world, damage);
         assert_waits(&world, "s", reason);
         *world.disk("node0") = intact;
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         assert_eq!(data_ids(&mut world, "s"), original);
         reboot(&mut world, damage);
         world.change_leader(0);
@@ -184,7 +184,7 @@ fn task_with_lost_volume_starts_empty_after_explicit_operator_action() {
         |world| {
             world.commit(distrust_saved_volumes(&world.view, world.now_ns()));
             world.disk("node0").entry("data".into()).or_default().data.identity.id = "created".into();
-            world.ticks(SETTLE);
+            world.ticks(CONVERGENCE_ROUNDS);
         },
     ];
     for step in steps {
@@ -202,7 +202,7 @@ fn task_waits_for_volume_of_removed_node_until_loss_is_accepted() {
     world.cut("node0");
     assert!(accept_loss(&mut world, "data").unwrap_err().contains("skep node rm node0"));
     world.commit(vec![remove(ObjectKind::Node, "node0")]);
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     assert_waits(&world, "s", "was on the removed node node0");
     accept_loss(&mut world, "data").unwrap();
     assert_eq!(world.up("s")[0].node_id, "node1");
@@ -225,7 +225,7 @@ fn renamed_service_replicas_reuse_volumes_after_old_tasks_stop() {
         deploy(&mut world, "new", ServiceSpec { mode: Mode::Replicated(2), ..spec });
         assert!(world.view.unassigned_tasks().any(|task| task.status.err.contains("has stopped writing")));
         world.cut_off.clear();
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         assert_eq!(data_ids(&mut world, "new"), original);
         assert!(world.up("new").iter().all(|task| task.volume_warning.is_empty()));
     }
@@ -241,7 +241,7 @@ fn recreated_service_gets_volume_loss_warning() {
         }
         world.ticks(5);
         world.remove_service("s").unwrap();
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         deploy(&mut world, name, stateful(1));
         assert!(world.up(name)[0].volume_warning.contains("skep volume restore"), "{name}, {is_node_removed}");
     }
@@ -268,11 +268,11 @@ fn recreated_service_reuses_old_volumes_even_if_replica_numbers_were_not_contigu
         world.remove_service("s").unwrap();
         world.commit(vec![remove(ObjectKind::Node, "node1")]);
         world.add_node("node3");
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         deploy(&mut world, name, stateful(2));
         assert_eq!(Vec::from_iter(data_ids(&mut world, name).into_values()), original);
         world.update_service(name, scale(3)).unwrap();
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         assert!(!original.contains(&data_ids(&mut world, name)[&3]));
     }
 }
@@ -293,15 +293,15 @@ fn volume_copy_replaced_by_restore_is_unused_and_prunable() {
     world.cut("node0");
     switch(&mut world, VolumeOperationKind::Restore, &["data"]);
     world.heal("node0");
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     assert_eq!(world.disk("node0")["data"].keep_reason, "");
     world.remove_service("s").unwrap();
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].keep_reason.is_empty()), [true, false]);
     deploy(&mut world, "new", stateful(2));
     assert_eq!(Vec::from_iter(world.up("new").iter().map(|task| task.node_id.as_str())), ["node1", "node2"]);
     world.update_service("new", scale(3)).unwrap();
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     assert_waits(&world, "new", "on node0 is an outdated copy");
     accept_loss(&mut world, "data").unwrap();
     let ids = data_ids(&mut world, "new");
@@ -316,7 +316,7 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
     world.commit(crate::volumes::remove_operation(&world.view, "data"));
     reboot(&mut world, |disk| *disk = before);
     world.remove_service("s").unwrap();
-    world.ticks(SETTLE);
+    world.ticks(CONVERGENCE_ROUNDS);
     assert_eq!(["node0", "node1"].map(|node| world.disk(node)["data"].keep_reason.is_empty()), [true, false]);
     deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });
     assert!(world.view.tasks_of_service("global").any(|task| task.volume_warning.contains("is an outdated copy")));
@@ -349,7 +349,7 @@ fn service_rollback_finds_volumes_of_previous_spec() {
         assert_eq!(world.up("s")[0].node_id, "node1");
         assert_eq!(world.disk("node0")[name].keep_reason, "it has the data of s.1");
         world.roll_back_service("s").unwrap();
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         if has_logs {
             assert_waits(&world, "s", "skep volume move v15 --from node0 --to node1");
             switch(&mut world, VolumeOperationKind::Move, &["v15"]);
@@ -368,7 +368,7 @@ fn start_first_update_never_runs_two_writers_with_volume_affinity() {
         change(&mut world, image("db2"));
         assert!(world.images("s").contains_key("db2"));
         world.roll_back_service("s").unwrap();
-        world.ticks(SETTLE);
+        world.ticks(CONVERGENCE_ROUNDS);
         assert_eq!((world.images("s")["db"], world.doubles.is_empty()), (2, volume_affinity));
     }
 }

@@ -224,11 +224,11 @@ impl Field {
             _ => return self.since <= level,
         };
         let value = decode_varint(&mut value).unwrap_or_default();
-        let since_level = enum_values
+        let min_schema_version = enum_values
             .iter()
             .find(|(number, _)| u64::try_from(*number) == Ok(value))
-            .map(|(_, since_level)| *since_level);
-        self.since <= level && since_level.is_none_or(|since_level| since_level <= level)
+            .map(|(_, min_schema_version)| *min_schema_version);
+        self.since <= level && min_schema_version.is_none_or(|min_schema_version| min_schema_version <= level)
     }
 }
 

@@ -11,7 +11,7 @@ use super::lab::{TestNode, eventually};
 
 /// A second dispatcher. With only one, tracing caches a callsite's interest from the first thread to reach it, which may be another test's
 /// thread without a subscriber.
-static ANOTHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+static SECOND_DISPATCHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
 /// Captured log output, as formatted text.
 #[derive(Clone, Default)]
@@ -31,7 +31,7 @@ impl Write for Log {
 impl Log {
     /// A dispatcher that captures the swarm's log, down to the level of its decisions.
     pub(crate) fn dispatch(&self) -> Dispatch {
-        LazyLock::force(&ANOTHER);
+        LazyLock::force(&SECOND_DISPATCHER);
         let writer = self.clone();
         let subscriber = tracing_subscriber::fmt()
             .with_ansi(false)

@@ -210,13 +210,14 @@ pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
 
 /// Formats the failing Dockerfile lines with surrounding context, as Docker does.
 fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
-    const AROUND: usize = 2;
+    const CONTEXT_LINES: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
     let text = String::from_utf8_lossy(&text);
     let first_line = source.ranges.iter().map(|range| range.start.line).min()?;
     let last_line = source.ranges.iter().map(|range| range.end.line.max(range.start.line)).max()?;
     let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
-    let lines = lines.filter(|(number, _)| (first_line.saturating_sub(AROUND)..=last_line + AROUND).contains(number));
+    let lines = lines
+        .filter(|(number, _)| (first_line.saturating_sub(CONTEXT_LINES)..=last_line + CONTEXT_LINES).contains(number));
     let lines = lines.map(|(number, line)| {
         let line_marker = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
         format!(" {number:3} | {line_marker} {line}\n")

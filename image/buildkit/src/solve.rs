@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     /// An unknown protobuf field, as a future client might send.
-    const NEWS: &[u8] = b"\xa2\x06\x03new";
+    const UNKNOWN_FIELD: &[u8] = b"\xa2\x06\x03new";
 
     fn result(kind: &str, attributes: &[(&str, &str)]) -> Exporter {
         let attrs = attributes.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -165,7 +165,7 @@ mod tests {
             exporters: results.to_vec(),
             ..SolveRequest::default()
         };
-        [request.encode_to_vec(), NEWS.to_vec()].concat()
+        [request.encode_to_vec(), UNKNOWN_FIELD.to_vec()].concat()
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         let forwarded = SolveRequest::decode(solve.message.as_slice()).unwrap();
         assert_eq!(forwarded.exporters, [result("local", &[]), Exporter { r#type: "oci".to_owned(), ..moby.clone() }]);
         assert_eq!((forwarded.session.as_str(), forwarded.exporter_deprecated.as_str()), ("s", "local"));
-        assert!(solve.message.windows(NEWS.len()).any(|bytes| bytes == NEWS));
+        assert!(solve.message.windows(UNKNOWN_FIELD.len()).any(|bytes| bytes == UNKNOWN_FIELD));
 
         // Old clients set only the deprecated fields.
         let old = SolveRequest {

@@ -148,14 +148,14 @@ async fn failed_blob_upload_is_restarted() {
 
 #[tokio::test]
 async fn push_falls_back_to_chunked_upload_when_payload_is_too_large() {
-    const MOST: usize = 33 << 20;
+    const BODY_BYTES_MAX: usize = 33 << 20;
     let registry = Registry::start().await;
     let large = layer("a", &noise(70 << 20, 5));
     let digest = registry.image(std::slice::from_ref(&large), &["latest"]);
     let store = store();
     pull(&store.store, &registry.reference("app"), &options(), &NoProgress).await.unwrap();
     let target = Registry::start().await;
-    target.fault(|request, _| (request.body.len() > MOST).then(|| text(StatusCode::PAYLOAD_TOO_LARGE, "")));
+    target.fault(|request, _| (request.body.len() > BODY_BYTES_MAX).then(|| text(StatusCode::PAYLOAD_TOO_LARGE, "")));
     store.store.tag(&registry.reference("app").familiar_reference(), &target.reference("app")).unwrap();
     let pushed = push(&store.store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
     assert_eq!(pushed.digest, digest);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use skep_common::PortProtocol;
 
-use super::tests::{HERE, REMOTE_ADDRESS, local, network_id, overlay};
+use super::tests::{LOCAL_ADDRESS, REMOTE_ADDRESS, local, network_id, overlay};
 use super::*;
 use crate::files::NetPaths;
 use crate::kernel::nft::Data;
@@ -51,7 +51,7 @@ impl Choices<'_> {
 }
 
 fn intent_of(rng: &mut Choices<'_>) -> NodeIntent {
-    let mut intent = NodeIntent::new("node", HERE);
+    let mut intent = NodeIntent::new("node", LOCAL_ADDRESS);
     intent.data_path_port = 4789 + u16::from(rng.next() % 2);
     intent.untranslated = rng.mostly(3);
     for (third_octet, name) in (0..).zip(OVERLAYS) {
@@ -66,7 +66,8 @@ fn intent_of(rng: &mut Choices<'_>) -> NodeIntent {
             network.more_subnets = vec![format!("10.1.{third_octet}.1/24").parse().unwrap()];
         }
         for last_octet in 4..10 {
-            let node_address = [HERE, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(rng.next() % 3)];
+            let node_address =
+                [LOCAL_ADDRESS, REMOTE_ADDRESS, Ipv4Addr::new(192, 0, 2, 3)][usize::from(rng.next() % 3)];
             let service = SERVICES.get(usize::from(rng.next() % 4)).map(|name| ServiceId::new(*name).unwrap());
             if rng.mostly(3) {
                 intent.endpoints.insert(OverlayEndpoint {
@@ -133,7 +134,7 @@ fn state_of(seed_bytes: &[u8], previous_state: Option<&State>) -> State {
         ),
         intent: node_intent,
         inner_address: None,
-        tunnel_address: if rng.mostly(4) { HERE } else { Ipv4Addr::UNSPECIFIED },
+        tunnel_address: if rng.mostly(4) { LOCAL_ADDRESS } else { Ipv4Addr::UNSPECIFIED },
         underlay_mtu: 1500,
         ingress_gateway_address: has_ingress.then_some(Ipv4Addr::new(172, 18, 0, 2)),
         backend: if rng.mostly(2) { Backend::Ipvs } else { Backend::Nftables },

@@ -26,7 +26,7 @@ use crate::model::{Firewall, Route};
 use crate::plan::resolve;
 use crate::state::{self, Kernel, NodeRecord, SandboxRecord, State};
 
-pub(super) const HERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+pub(super) const LOCAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub(super) const REMOTE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 
 pub(super) fn network_id(name: &str) -> NetworkId {
@@ -94,13 +94,13 @@ fn task(network: &str, address: [u8; 4], node: Ipv4Addr, serving: bool) -> Arc<O
 }
 
 fn node_intent() -> NodeIntent {
-    let mut intent = NodeIntent::new("node", HERE);
+    let mut intent = NodeIntent::new("node", LOCAL_ADDRESS);
     intent.networks = vec![overlay("ingress", 0, true), overlay("app", 1, false)];
     intent.endpoints.extend([
-        task("app", [10, 0, 1, 4], HERE, true),
+        task("app", [10, 0, 1, 4], LOCAL_ADDRESS, true),
         task("app", [10, 0, 1, 5], REMOTE_ADDRESS, true),
         task("app", [10, 0, 1, 6], REMOTE_ADDRESS, false),
-        task("ingress", [10, 0, 0, 4], HERE, true),
+        task("ingress", [10, 0, 0, 4], LOCAL_ADDRESS, true),
     ]);
     let service = |network: &str, vip, ports| ServiceIntent {
         id: ServiceId::new("web").unwrap(),
@@ -129,7 +129,7 @@ fn state_with(backend: Backend) -> State {
         marks: state::assign_service_marks(None, &intent.services),
         intent,
         inner_address: None,
-        tunnel_address: HERE,
+        tunnel_address: LOCAL_ADDRESS,
         underlay_mtu: 1500,
         ingress_gateway_address: Some(Ipv4Addr::new(172, 18, 0, 2)),
         backend,
@@ -204,7 +204,10 @@ fn only_remote_overlay_endpoints_get_fdb_and_neighbour_entries() {
     assert_eq!(addresses, [IpAddr::from([10, 0, 1, 5]), IpAddr::from([10, 0, 1, 6])]);
     assert!(space.forwarding.values().all(|node| *node == REMOTE_ADDRESS));
     assert_eq!(space.links["vxlan0"].mtu, Some(1450));
-    assert_eq!(space.links["vxlan0"].kind, LinkKind::Vxlan { vni: 4097, port: 4789, local: HERE, encrypted: false });
+    assert_eq!(
+        space.links["vxlan0"].kind,
+        LinkKind::Vxlan { vni: 4097, port: 4789, local: LOCAL_ADDRESS, encrypted: false }
+    );
 }
 
 #[test]
@@ -587,7 +590,8 @@ fn network_validation_rejects_duplicate_vni_second_ingress_and_ip_outside_subnet
     };
     assert!(refused(&|intent| intent.networks[0].vni = 4097).contains("used by another network"));
     assert!(refused(&|intent| intent.networks[1].ingress = true).contains("two ingress networks"));
-    let outside = |intent: &mut NodeIntent| intent.endpoints.insert(task("app", HERE.octets(), HERE, true));
+    let outside =
+        |intent: &mut NodeIntent| intent.endpoints.insert(task("app", LOCAL_ADDRESS.octets(), LOCAL_ADDRESS, true));
     assert!(refused(&outside).contains("outside of its network's subnet"));
     let published = |network: &'static str| {
         move |intent: &mut NodeIntent| {

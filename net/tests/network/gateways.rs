@@ -8,7 +8,7 @@ use crate::common::{
 };
 use skep_net::{Error, Ipv6Pool, NetworkDefinition, NetworkSpec};
 
-const HERE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+const LOCAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const REMOTE_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 
 fn outside(host: &Machine) -> Outside {
@@ -38,9 +38,9 @@ fn routed_and_nat_unprotected_modes_expose_container_addresses() {
             let address = web.endpoints[0].address.addr();
             assert_eq!(tcp_request_with_retries(Some(&outside.path), address, 80), "web 192.0.2.9");
             assert_eq!(tcp_request_in(&outside.path, address, 81).is_ok(), !is_routed, "it is not published");
-            assert_eq!(tcp_request_in(&outside.path, HERE, 8080).is_ok(), !is_routed);
+            assert_eq!(tcp_request_in(&outside.path, LOCAL_ADDRESS, 8080).is_ok(), !is_routed);
             let _far = Server::start(&outside.path, 9000, "far");
-            let expected_source = if is_routed { IpAddr::from(address) } else { HERE.into() };
+            let expected_source = if is_routed { IpAddr::from(address) } else { LOCAL_ADDRESS.into() };
             assert_eq!(tcp_request_in(&web.namespace, REMOTE_ADDRESS, 9000).unwrap(), format!("far {expected_source}"));
             // As with host ports, a container that is about to stop gets no new connections.
             if is_routed {
@@ -68,7 +68,7 @@ fn routed_ipv6_gateway_mode_coexists_with_ipv4_nat() {
         let _server = Server::start_ipv6(&web.namespace, 80, "web");
         let address: Ipv6Addr = web.endpoints[0].ipv6.as_ref().unwrap().address.addr();
         assert_eq!(tcp_request_with_retries(Some(&outside.path), address, 80), "web 2001:db8::9");
-        assert!(tcp_request_in(&outside.path, HERE, 8080).unwrap().starts_with("web "));
+        assert!(tcp_request_in(&outside.path, LOCAL_ADDRESS, 8080).unwrap().starts_with("web "));
     });
 }
 

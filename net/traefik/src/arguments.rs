@@ -5,8 +5,9 @@ use crate::version1;
 
 /// Whether this Traefik option is a list, so that repeating its flag appends to the value.
 fn is_list(option_key: &str) -> bool {
-    const ENDS: [&str; 6] = [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
-    ENDS.iter().any(|suffix| option_key.ends_with(suffix))
+    const LIST_SUFFIXES: [&str; 6] =
+        [".trustedips", ".middlewares", ".sans", ".resolvers", ".rootcas", ".cacertificates"];
+    LIST_SUFFIXES.iter().any(|suffix| option_key.ends_with(suffix))
         || ["defaultentrypoints", "constraints", "docker.constraints"].contains(&option_key)
 }
 

@@ -195,13 +195,13 @@ pub(crate) fn expand_devices(devices: &[Device]) -> Result<Vec<Device>> {
 
 /// Every device node below a host directory, except those that a container has its own version of.
 fn collect_host_devices(directory: &Path, devices: &mut Vec<Device>) {
-    const OWN: [&str; 8] =
+    const PER_CONTAINER_PATHS: [&str; 8] =
         ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console", "/dev/ptmx", "/dev/.udev", "/dev/.lxc"];
     let Ok(entries) = std::fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let path = entry.path();
         let (Some(target), Ok(file_type)) = (path.to_str().map(str::to_owned), entry.file_type()) else { continue };
-        if OWN.contains(&target.as_str()) {
+        if PER_CONTAINER_PATHS.contains(&target.as_str()) {
             continue;
         }
         if file_type.is_dir() {

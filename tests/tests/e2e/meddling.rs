@@ -8,7 +8,7 @@ use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(30);
-const NOWHERE: &str = "node.hostname==none";
+const UNSATISFIABLE_CONSTRAINT: &str = "node.hostname==none";
 
 fn one_node() -> Lab {
     let lab = Lab::new(1).unwrap();
@@ -89,11 +89,11 @@ fn unhealthy_task_is_failed_even_if_agent_missed_its_exit() {
 fn task_waiting_for_dependency_survives_system_prune() {
     let lab = one_node();
     let node = lab.node(1);
-    create(node, "db", &["--constraint", NOWHERE]);
+    create(node, "db", &["--constraint", UNSATISFIABLE_CONSTRAINT]);
     create(node, "web", &["--after", "db=healthy", "--restart-condition", "none"]);
     wait_state(node, "web", "Ready");
     node.skep(&["system", "prune", "-af", "--volumes"]).ok();
-    node.skep(&["service", "update", "-d", "--constraint-rm", NOWHERE, "db"]).ok();
+    node.skep(&["service", "update", "-d", "--constraint-rm", UNSATISFIABLE_CONSTRAINT, "db"]).ok();
     wait_running(node, "web", 1);
 }
 
@@ -101,11 +101,14 @@ fn task_waiting_for_dependency_survives_system_prune() {
 fn after_started_dependency_waits_until_process_is_running() {
     let lab = one_node();
     let node = lab.node(1);
-    create(node, "db", &["--constraint", NOWHERE]);
+    create(node, "db", &["--constraint", UNSATISFIABLE_CONSTRAINT]);
     create(node, "web", &["--after", "db=started"]);
     wait_state(node, "web", "Ready");
     let broken = ["--entrypoint", "/missing", "--health-cmd", "false", "--health-start-period", "1h"];
-    node.skep(&[&["service", "update", "-d", "--constraint-rm", NOWHERE][..], &broken, &["db"]].concat()).ok();
+    node.skep(
+        &[&["service", "update", "-d", "--constraint-rm", UNSATISFIABLE_CONSTRAINT][..], &broken, &["db"]].concat(),
+    )
+    .ok();
     wait_state(node, "db", "Failed");
     wait_state(node, "web", "Ready");
     node.skep(&["service", "update", "-d", "--entrypoint", "env", "db"]).ok();

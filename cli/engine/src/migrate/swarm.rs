@@ -212,10 +212,10 @@ fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
 /// The commands that the user runs to migrate a global service. They add a constraint that no node meets, so that Docker stops the tasks
 /// and the service is migrated without any.
 fn global_service_hint(name: &str) -> String {
-    const NOWHERE: &str = "node.role==none";
+    const UNSATISFIABLE_CONSTRAINT: &str = "node.role==none";
     format!(
-        "docker runs it: docker service update --constraint-add {NOWHERE} {name}, run this again, then skep service update \
-         --constraint-rm {NOWHERE} {name}"
+        "docker runs it: docker service update --constraint-add {UNSATISFIABLE_CONSTRAINT} {name}, run this again, then skep service update \
+         --constraint-rm {UNSATISFIABLE_CONSTRAINT} {name}"
     )
 }
 

@@ -102,7 +102,7 @@ impl Swarm {
     /// Previews the result of [`super::Step::RollBack`] for the service with this ID.
     ///
     /// # Errors
-    /// As for the rollback itself.
+    /// Same errors as the rollback.
     pub(crate) async fn preview_service_rollback(&self, name: &str) -> Result<(String, Comparison)> {
         let service = self.find_service(name).await?;
         let comparison =

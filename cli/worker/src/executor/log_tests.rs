@@ -12,7 +12,7 @@ use super::pull_tests::World;
 
 /// With a single subscriber, `tracing` caches a callsite's interest from the first thread that reaches it, which may be another test's
 /// thread without a subscriber.
-static ANOTHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
+static SECOND_DISPATCHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
 /// Captured log output.
 #[derive(Clone, Default)]
@@ -31,7 +31,7 @@ impl std::io::Write for Log {
 
 #[test]
 fn executor_log_lines_carry_task_id_across_threads() {
-    LazyLock::force(&ANOTHER);
+    LazyLock::force(&SECOND_DISPATCHER);
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()

@@ -11,9 +11,9 @@ use skep_common::duration::nanoseconds;
 use crate::env::Clock;
 
 /// The initial time of every wall clock, since the epoch.
-pub(super) const BEGINNING: Duration = Duration::from_secs(1_700_000_000);
+pub(super) const START_TIME: Duration = Duration::from_secs(1_700_000_000);
 /// How often `sleep_until` polls the wall clock.
-const LOOK: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// One host's clock. Clones share state.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ impl VirtualClock {
 #[expect(clippy::disallowed_methods, reason = "this is the clock that is handed in")]
 impl Clock for VirtualClock {
     fn now(&self) -> SystemTime {
-        let wall_ns = nanoseconds(BEGINNING + self.started.elapsed()) + self.offset_ns.load(Ordering::Relaxed);
+        let wall_ns = nanoseconds(START_TIME + self.started.elapsed()) + self.offset_ns.load(Ordering::Relaxed);
         UNIX_EPOCH + Duration::from_nanos(wall_ns.unsigned_abs())
     }
 
@@ -54,7 +54,7 @@ impl Clock for VirtualClock {
     fn sleep_until(&self, time: SystemTime) -> BoxFuture<'static, ()> {
         let clock = self.clone();
         Box::pin(async move {
-            while let Ok(remaining) = time.duration_since(clock.now()).map(|remaining| remaining.min(LOOK)) {
+            while let Ok(remaining) = time.duration_since(clock.now()).map(|remaining| remaining.min(POLL_INTERVAL)) {
                 if remaining.is_zero() {
                     return;
                 }

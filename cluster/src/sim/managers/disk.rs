@@ -19,7 +19,7 @@ const SECTOR: usize = 512;
 
 /// An injected disk fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Ill {
+pub(crate) enum DiskFault {
     #[default]
     Nothing,
     /// Every operation takes up to 1.5 seconds.
@@ -46,7 +46,7 @@ struct Content {
     synced_names: BTreeMap<PathBuf, u64>,
     /// The unsynced directory changes, in order: names with their files, and removed names.
     renamed: Vec<Vec<(PathBuf, Option<u64>)>>,
-    fault: Ill,
+    fault: DiskFault,
     /// The number of operations until the power fails, during the last of them.
     operations_left: Option<u64>,
 }
@@ -190,7 +190,7 @@ impl Disk {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_ill(&self, fault: Ill) {
+    pub(crate) fn set_ill(&self, fault: DiskFault) {
         self.content().fault = fault;
     }
 
@@ -203,7 +203,7 @@ impl Disk {
     /// Clears all current and scheduled faults.
     pub(crate) fn heal(&self) {
         let mut content = self.content();
-        (content.fault, content.operations_left) = (Ill::Nothing, None);
+        (content.fault, content.operations_left) = (DiskFault::Nothing, None);
     }
 
     /// Schedules a power cut in the middle of a disk operation, `operations` from now.
@@ -256,7 +256,7 @@ impl Mounted {
                     return Err(io::Error::other("the power fails"));
                 }
             }
-            if content.fault == Ill::Failing && self.disk.rng.number().is_multiple_of(4) {
+            if content.fault == DiskFault::Failing && self.disk.rng.number().is_multiple_of(4) {
                 return Err(io::Error::other("input/output error"));
             }
             work(content)
@@ -266,7 +266,7 @@ impl Mounted {
 
 impl FileSystem for Mounted {
     fn begin(&self, work: Box<dyn FnOnce() + Send>) {
-        let slow = self.disk.content().fault == Ill::Slow;
+        let slow = self.disk.content().fault == DiskFault::Slow;
         let delay = Duration::from_micros(self.disk.rng.number() % if slow { 1_500_000 } else { 2_000 });
         let (passed, power) = (self.disk.clock.sleep(delay), self.power.clone());
         self.tasks.spawn(async move {
@@ -303,7 +303,7 @@ impl FileSystem for Mounted {
 
     fn replace(&self, path: &Path, content: &[u8]) -> Result<(), FileError> {
         let replaced = self.change(|disk| {
-            if disk.fault == Ill::Full {
+            if disk.fault == DiskFault::Full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let number = disk.make(content);
@@ -380,7 +380,7 @@ impl OpenFile for Open {
     fn write_some(&self, bytes: &[u8], at: u64) -> io::Result<usize> {
         let at = usize::try_from(at).map_err(io::Error::other)?;
         self.mounted.change(|content| {
-            let is_full = content.fault == Ill::Full;
+            let is_full = content.fault == DiskFault::Full;
             let file = self.of(content);
             let writable = if is_full { file.cached.len().saturating_sub(at).min(bytes.len()) } else { bytes.len() };
             if writable == 0 && !bytes.is_empty() {
@@ -400,7 +400,7 @@ impl OpenFile for Open {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let is_failing = self.mounted.disk.content().fault == Ill::Failing;
+        let is_failing = self.mounted.disk.content().fault == DiskFault::Failing;
         self.mounted.change(|content| {
             let rng = &self.mounted.disk.rng;
             if is_failing && rng.number().is_multiple_of(2) {

@@ -2,7 +2,7 @@
 
 use super::Swarm;
 use super::clients::{Socket, spec};
-use super::disk::Ill;
+use super::disk::DiskFault;
 use crate::api::CreateServiceRequest;
 use crate::api::control_client::ControlClient;
 
@@ -10,7 +10,7 @@ use crate::api::control_client::ControlClient;
 async fn write_failing_on_leader_disk_is_committed_by_next_leader() {
     let swarm = Swarm::at_rest().await;
     let mut client = ControlClient::new(Socket { running: swarm.manager(1), caller: swarm.hosts[1].caller.clone() });
-    swarm.hosts[0].disk.set_ill(Ill::Failing);
+    swarm.hosts[0].disk.set_ill(DiskFault::Failing);
     for number in 0..10 {
         let spec = Some(spec(&format!("the-{number}"), number));
         client.create_service(CreateServiceRequest { spec }).await.unwrap();

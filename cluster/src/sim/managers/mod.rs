@@ -28,7 +28,7 @@ use crate::store::{Store, View};
 use crate::transport::Caller;
 use clients::{Calls, Client};
 pub(crate) use clock::VirtualClock;
-pub(crate) use disk::{Disk, Ill};
+pub(crate) use disk::{Disk, DiskFault};
 use machine::{Machine, Shared};
 use network::{Network, Running};
 
@@ -37,7 +37,7 @@ const CALLS: usize = 24;
 /// Entries between two snapshots: few, so that managers that were down need a snapshot.
 const SNAPSHOT_INTERVAL: u64 = 20;
 /// The maximum time to converge after all faults are cleared.
-const HEALING: Duration = Duration::from_secs(180);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Statistics of one simulation run.
 #[derive(Debug, Clone, Copy)]
@@ -182,7 +182,7 @@ impl Swarm {
         Ok(Life {
             managers: self.hosts.len(),
             seconds: self.clock.now().duration_since(std::time::UNIX_EPOCH).map_or(0, |now| now.as_secs())
-                - clock::BEGINNING.as_secs(),
+                - clock::START_TIME.as_secs(),
             faults,
             calls: calls.count(),
             unknown: calls.unknown(),
@@ -199,7 +199,7 @@ impl Swarm {
         let started = self.clock.instant();
         while !condition(&self.running()) {
             self.shared.check()?;
-            if self.clock.instant() - started > HEALING {
+            if self.clock.instant() - started > CONVERGENCE_TIMEOUT {
                 let summaries: Vec<String> = self.running().iter().map(describe_state).collect();
                 return Err(format!("it does not come to this: {description}\n{}", summaries.join("\n")));
             }
@@ -259,12 +259,12 @@ impl Swarm {
                 "is in touch, as all are"
             }
             10 => {
-                let disk_fault = [Ill::Slow, Ill::Full, Ill::Failing][self.below(3)];
+                let disk_fault = [DiskFault::Slow, DiskFault::Full, DiskFault::Failing][self.below(3)];
                 victim.disk.set_ill(disk_fault);
                 ["has a slow disk", "has a full disk", "has a failing disk"][disk_fault as usize - 1]
             }
             11 | 12 => {
-                self.hosts.iter().for_each(|host| host.disk.set_ill(Ill::Nothing));
+                self.hosts.iter().for_each(|host| host.disk.set_ill(DiskFault::Nothing));
                 "has a good disk, as all have"
             }
             _ => {

@@ -257,12 +257,12 @@ fn backend_change_after_nft_flush_restores_all_rules() {
 
 /// The kernel's network configuration in each of a node's namespaces.
 fn kernel_state(node: &Node) -> BTreeSet<String> {
-    const QUESTIONS: [&str; 5] =
+    const QUERIES: [&str; 5] =
         ["ip -4 -o addr", "ip -4 route", "ip neigh show nud permanent", "bridge fdb", "nft list ruleset"];
     let others = fs::read_dir(node.net.paths().namespaces_directory()).unwrap().map(|entry| entry.unwrap().path());
     let mut state = BTreeSet::new();
     for netns in others.chain([node.path.clone()]) {
-        for command in QUESTIONS {
+        for command in QUERIES {
             let (program, arguments) = command.split_once(' ').unwrap();
             let output = inside(&netns, program, &arguments.split(' ').collect::<Vec<_>>());
             // Skip the FDB entries that links create automatically.

@@ -33,7 +33,7 @@ const SERVICES: usize = 1000;
 /// The timeout for all those services to start.
 const STARTED: Duration = Duration::from_secs(600);
 /// The number of DNS queries that one container sends within a second.
-const QUESTIONS: u32 = 10_000;
+const QUERIES: u32 = 10_000;
 /// Where br_netfilter is loaded, or built in, this is 1 in every new namespace.
 const BRIDGED_TO_RULES: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 /// A container's embedded DNS server.
@@ -443,7 +443,7 @@ fn names(node: &Node) -> Result<()> {
         median(&times),
         times[times.len() * 99 / 100]
     );
-    let (lost, took) = inside.inside(|| dns::lost_of(RESOLVER, "web", QUESTIONS, Duration::from_secs(1)))?;
-    println!("{QUESTIONS} names within {:.2} s: {lost} without an answer (0)", took.as_secs_f64());
+    let (lost, took) = inside.inside(|| dns::lost_of(RESOLVER, "web", QUERIES, Duration::from_secs(1)))?;
+    println!("{QUERIES} names within {:.2} s: {lost} without an answer (0)", took.as_secs_f64());
     Ok(())
 }
