@@ -137,6 +137,14 @@ impl Runtime {
         self.rejoin_networks(record, false)
     }
 
+    /// Why the agent could not set up one of the container's overlays. Such an overlay can exist on this host without its tunnel.
+    pub(crate) fn overlay_setup_error(&self, record: &ContainerRecord) -> Option<String> {
+        record.config.endpoints.iter().filter(|endpoint| endpoint.overlay).find_map(|endpoint| {
+            let reason = self.net().load_network_outcomes()?.remove(&endpoint.network)??;
+            Some(format!("network {} could not be set up on this node: {reason}", endpoint.display_name()))
+        })
+    }
+
     /// Connects the container to its configured networks, even if it is already running. If `has_ports` is true, the container keeps its
     /// published host ports even when it has no network left.
     pub(crate) fn rejoin_networks(&self, record: &ContainerRecord, has_ports: bool) -> Result<JoinedNetworks> {

@@ -264,12 +264,13 @@ impl Runtime {
         Ok(still_waiting.len())
     }
 
-    /// Whether a container needs a swarm network that this host does not have yet, or depends on a container in
+    /// Whether a container needs a swarm network that this host does not have yet or could not set up, or depends on a container in
     /// `waiting_ids`.
     fn is_waiting_for_overlay(&self, record: &ContainerRecord, waiting_ids: &[String]) -> bool {
         let is_waiting = |dependency: &str| self.resolve(dependency).is_ok_and(|id| waiting_ids.contains(&id));
         let mut overlay_endpoints = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
         overlay_endpoints.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
+            || self.overlay_setup_error(record).is_some()
             || dependencies::dependencies_of(record).into_iter().any(is_waiting)
     }
 
