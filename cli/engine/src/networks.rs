@@ -146,8 +146,8 @@ impl Engine {
     /// Inspects a network, combining local and swarm state.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the network does not exist. Also fails if the network is not on this host and the swarm cannot be
-    /// queried.
+    /// [`ErrorKind::NotFound`] if the network does not exist, or if this node is a worker and does not have it. Also fails if the
+    /// network is not on this host and the swarm cannot be queried.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
         let (engine, owned_name) = (self.clone(), name.to_owned());
         match run_blocking(move || engine.inspect_network_blocking(&owned_name)).await? {
@@ -191,9 +191,14 @@ impl Engine {
                 Ok(network::swarm_network_to_docker(&response, self.local_network_view_async(id).await?.as_ref()))
             }
             // A worker cannot query the managers, but knows the networks that are set up on it.
-            Err(error) => {
-                self.local_network_view_async(name).await?.map(|view| network::local_view_to_docker(&view)).ok_or(error)
-            }
+            Err(error) => match self.local_network_view_async(name).await? {
+                Some(view) => Ok(network::local_view_to_docker(&view)),
+                // As in Docker. Compose creates a project's network only after this answer.
+                None if error.kind() == ErrorKind::NotAManager => Err(Error::not_found(format!(
+                    "network {name} not found (only a manager knows the swarm networks that this node does not use)"
+                ))),
+                None => Err(error),
+            },
         }
     }
 

@@ -72,6 +72,14 @@ impl Engine {
                 continue;
             }
             if definition.external && !PREDEFINED_NETWORKS.contains(&definition.name.as_str()) {
+                // A worker finds out whether the swarm has the network only when a container requests an address.
+                if self
+                    .resolve_network(&definition.name)
+                    .await
+                    .is_err_and(|error| error.kind() == ErrorKind::NotAManager)
+                {
+                    continue;
+                }
                 let message = format!("network {} declared as external, but could not be found", definition.name);
                 return Err(Error::not_found(project.key_error(&["networks", key], message).to_string()));
             }
