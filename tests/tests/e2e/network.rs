@@ -1,6 +1,7 @@
 //! Networking between nodes: overlays, virtual IPs, DNS and the routing mesh.
 
 mod references;
+mod standalone;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};

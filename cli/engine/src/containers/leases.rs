@@ -9,6 +9,7 @@
 //! if the command is killed, the container is auto-removed or no manager responds. The agent's background task in the `janitor` module then
 //! releases the lease.
 
+mod existing;
 mod janitor;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, NetworkSpec, RemoveAttachmentRequest};
-use skep_cluster::model::is_encrypted;
+use skep_cluster::model::{VXLAN_OPTION, is_encrypted};
 use skep_common::names::{random_id, short_id};
 use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
@@ -142,7 +143,7 @@ impl Engine {
             aliases: collect_dns_aliases(container_id, name, hostname, endpoint),
             address: endpoint.address.map(|address| address.to_string()).unwrap_or_default(),
         };
-        let response = match client.create_attachment(request).await {
+        let response = match client.create_attachment(request.clone()).await {
             Ok(response) => response,
             Err(error) => {
                 // If the swarm rejected the request, nothing was leased and the lease marker file can be removed. After a broken connection
@@ -160,8 +161,7 @@ impl Engine {
                 });
             }
         };
-        let address = parse_leased_address(&response);
-        let network = response.network.unwrap_or_default();
+        let network = response.network.clone().unwrap_or_default();
         let NetworkSpec { annotations, config_from, driver_options, .. } = network.spec.unwrap_or_default();
         let network_name = annotations.unwrap_or_default().name;
         let lease = Lease { container: container_id.to_owned(), network: network.id.clone() };
@@ -170,11 +170,16 @@ impl Engine {
         if marker_path != lease.marker_path(self) {
             std::fs::remove_file(&marker_path).ok();
         }
+        let response = self.reconcile_existing_lease(runtime, request, response).await?;
+        let address = parse_leased_address(&response);
         endpoint.network = network.id;
         endpoint.overlay = config_from.is_empty();
         endpoint.network_name = Some(network_name.clone());
         endpoint.address_is_assigned = endpoint.overlay && endpoint.address.is_none();
         let encrypted_network = (is_encrypted(&driver_options) == Ok(true)).then_some(network_name.as_str());
+        // The managers replace a VXLAN ID that is taken on this node, unless the user chose it. The node reports that only every 20 seconds.
+        let retry_timeout =
+            if driver_options.contains_key(VXLAN_OPTION) { SETUP_RETRY_TIMEOUT } else { NETWORK_READY_TIMEOUT };
         let ready_result = match endpoint.overlay {
             true => {
                 wait_for_overlay(
@@ -183,6 +188,7 @@ impl Engine {
                     &endpoint.network,
                     *endpoint.address.insert(address?),
                     encrypted_network,
+                    retry_timeout,
                 )
                 .await
             }
@@ -251,17 +257,21 @@ async fn wait_for_overlay(
     network: &str,
     address: Ipv4Addr,
     encrypted_network: Option<&str>,
+    retry_timeout: Duration,
 ) -> Result<()> {
     let id = NetworkId::new(network)?;
     let is_lease_recorded = || net.is_address_leased(&id, address, short_id(container)).map_err(Error::from);
     if let Some(name) = encrypted_network
-        && tokio::time::timeout(ENCRYPTION_PROBE_DELAY, wait_for_network(net, network, is_lease_recorded))
-            .await
-            .is_err()
+        && tokio::time::timeout(
+            ENCRYPTION_PROBE_DELAY,
+            wait_for_network(net, network, retry_timeout, is_lease_recorded),
+        )
+        .await
+        .is_err()
     {
         net.check_encryption_support(name)?;
     }
-    wait_for_network(net, network, is_lease_recorded).await
+    wait_for_network(net, network, retry_timeout, is_lease_recorded).await
 }
 
 /// Waits until `network` has been created from this host's config-only network `config_network`. Such a network stays on the host even
@@ -270,10 +280,16 @@ async fn wait_for_node_local_network(net: &Net, network: &str, config_network: &
     let format_remedy =
         || format!("it needs a config-only network on this host (network create --config-only {config_network})");
     net.networks().get(config_network).map_err(|error| Error::from(error).because(format_remedy()))?;
-    wait_for_network(net, network, || Ok(net.networks().get(network).is_ok())).await
+    wait_for_network(net, network, SETUP_RETRY_TIMEOUT, || Ok(net.networks().get(network).is_ok())).await
 }
 
-async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Result<bool>) -> Result<()> {
+/// Waits for the agent's result for `network`. A setup error is returned once it has lasted for `retry_timeout`.
+async fn wait_for_network(
+    net: &Net,
+    network: &str,
+    retry_timeout: Duration,
+    is_recorded: impl Fn() -> Result<bool>,
+) -> Result<()> {
     let deadline = tokio::time::Instant::now() + NETWORK_READY_TIMEOUT;
     let mut waiting_since = None;
     loop {
@@ -281,7 +297,7 @@ async fn wait_for_network(net: &Net, network: &str, is_recorded: impl Fn() -> Re
         let (is_network_recorded, now) = (is_recorded()?, tokio::time::Instant::now());
         // An agent from before 0.1.0 writes no status file, so its record has to suffice.
         let setup_outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
-        let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + SETUP_RETRY_TIMEOUT;
+        let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + retry_timeout;
         match setup_outcome {
             Some(None) if is_network_recorded => return Ok(()),
             // If this host has no record of the network yet, report its setup error only after the full deadline. The setup may be waiting

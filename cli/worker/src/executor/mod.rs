@@ -45,7 +45,7 @@ use skep_cluster::executor::{
     Upgrader, Usage,
 };
 use skep_cluster::model::{
-    AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId, VXLAN_OPTION,
+    AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
 };
 use skep_common::blocking::run_blocking;
 use skep_common::limits::NANO_CPUS_PER_CPU;
@@ -179,14 +179,11 @@ impl Networks {
         failures.into_iter().map(to_finding).collect()
     }
 
-    /// For each network, why standalone containers cannot join it. A VXLAN ID conflict is not reported if the managers
-    /// will resolve it.
+    /// For each network, why standalone containers cannot join it.
     fn join_errors_by_network(&self, desired_networks: &[AssignedNetwork]) -> BTreeMap<String, Option<String>> {
         let join_error_for = |network: &AssignedNetwork| {
-            let managers_will_resolve =
-                self.clashing.contains(&network.vni) && !network.driver_options.contains_key(VXLAN_OPTION);
             let reason = self.refused.get(&network.id).or(self.failed.get(&network.id));
-            (network.id.to_string(), reason.filter(|_| !managers_will_resolve).cloned())
+            (network.id.to_string(), reason.cloned())
         };
         desired_networks.iter().map(join_error_for).collect()
     }

@@ -39,8 +39,12 @@ const ABOUT_NETWORKS: [&str; 7] = [
 ];
 
 /// The tests among those that concern only names and bookkeeping.
-const ABOUT_NO_KERNEL: [&str; 3] =
-    ["network_name_takes_precedence", "addresses_forgotten_by_swarm", "docker_gwbridge_is_an_alias_for_skep_gwbridge"];
+const ABOUT_NO_KERNEL: [&str; 4] = [
+    "network_name_takes_precedence",
+    "addresses_forgotten_by_swarm",
+    "docker_gwbridge_is_an_alias_for_skep_gwbridge",
+    "network::standalone::",
+];
 
 /// The tests of balancing, draining, affinity, clients' addresses and faults, of the end-to-end tests and of overlays. They run with IPVS,
 /// and again where every other node has nftables.

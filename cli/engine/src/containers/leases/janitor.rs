@@ -193,14 +193,14 @@ async fn reacquire_lease(
     client.update_attachment(update).await?;
     let address = parse_leased_address(&response)?;
     if address != previous_address {
-        wait_for_overlay(runtime.net(), &container, &network, address, None).await?;
+        wait_for_overlay(runtime.net(), &container, &network, address, None, NETWORK_READY_TIMEOUT).await?;
         let runtime = runtime.clone();
         run_blocking(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
     Ok(())
 }
 
-fn differs_from_attachment(update: &UpdateAttachmentRequest, attachment: &Attachment) -> bool {
+pub(super) fn differs_from_attachment(update: &UpdateAttachmentRequest, attachment: &Attachment) -> bool {
     update.container_name != attachment.container_name
         || update.aliases != attachment.aliases
         || update.resting != attachment.resting

@@ -18,7 +18,7 @@ async fn wait_for_slow_agent(delay: Duration, error: Option<&str>, is_recorded: 
         tokio::time::sleep(delay).await;
         net.store_network_outcomes(&[(NETWORK.to_owned(), error.map(str::to_owned))].into());
     };
-    tokio::join!(wait_for_network(&net, NETWORK, || Ok(is_recorded)), agent).0
+    tokio::join!(wait_for_network(&net, NETWORK, SETUP_RETRY_TIMEOUT, || Ok(is_recorded)), agent).0
 }
 
 #[tokio::test(start_paused = true)]
