@@ -137,12 +137,18 @@ impl Runtime {
         self.rejoin_networks(record, false)
     }
 
-    /// Why the agent could not set up one of the container's overlays. Such an overlay can exist on this host without its tunnel.
-    pub(crate) fn overlay_setup_error(&self, record: &ContainerRecord) -> Option<String> {
-        record.config.endpoints.iter().filter(|endpoint| endpoint.overlay).find_map(|endpoint| {
-            let reason = self.net().load_network_outcomes()?.remove(&endpoint.network)??;
-            Some(format!("network {} could not be set up on this node: {reason}", endpoint.display_name()))
-        })
+    /// Fails if the agent could not set up one of the container's overlays. Such an overlay can exist on this host without its tunnel. The
+    /// agent checks a task's networks itself.
+    pub(crate) fn check_overlays(&self, record: &ContainerRecord) -> Result<()> {
+        for endpoint in record.config.endpoints.iter().filter(|endpoint| endpoint.overlay && !record.is_task()) {
+            let outcome =
+                self.net().load_network_outcomes().and_then(|mut outcomes| outcomes.remove(&endpoint.network));
+            if let Some(Some(reason)) = outcome {
+                let message = format!("network {} could not be set up on this node: {reason}", endpoint.display_name());
+                return Err(Error::Start { name: record.name.clone(), message, exit_code: 125 });
+            }
+        }
+        Ok(())
     }
 
     /// Connects the container to its configured networks, even if it is already running. If `has_ports` is true, the container keeps its

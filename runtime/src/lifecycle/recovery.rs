@@ -270,7 +270,7 @@ impl Runtime {
         let is_waiting = |dependency: &str| self.resolve(dependency).is_ok_and(|id| waiting_ids.contains(&id));
         let mut overlay_endpoints = record.config.endpoints.iter().filter(|endpoint| endpoint.overlay);
         overlay_endpoints.any(|endpoint| self.net().inspect_network(&endpoint.network).is_err())
-            || self.overlay_setup_error(record).is_some()
+            || self.check_overlays(record).is_err()
             || dependencies::dependencies_of(record).into_iter().any(is_waiting)
     }
 

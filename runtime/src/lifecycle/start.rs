@@ -222,12 +222,7 @@ impl Runtime {
         self.mount_volumes(record)?;
         let linked = self.linked_containers(record)?;
         self.check_shared_id_ranges_match(record)?;
-        // The agent checks a task's networks itself.
-        if !record.is_task()
-            && let Some(message) = self.overlay_setup_error(record)
-        {
-            return Err(Error::Start { name: record.name.clone(), message, exit_code: 125 });
-        }
+        self.check_overlays(record)?;
         let joined_networks = self.join_networks(record)?;
         joined_networks.sandbox.iter().for_each(|sandbox| self.journal().record_endpoint_events("connect", sandbox));
         let shared_hostname =

@@ -266,9 +266,11 @@ impl Runtime {
     /// its local networks cannot be removed. If the caller is killed while a `--rm` container is stopped, the next command removes it.
     ///
     /// # Errors
-    /// The container does not exist, its lock file cannot be created, or skep 0.1.0 started it with `--rm`.
+    /// The container does not exist, its lock file cannot be created, or skep 0.1.0 started it with `--rm`. Also fails if one of its overlays
+    /// could not be set up, because the container would stay stopped.
     pub fn lock_for_restart(&self, name_or_id: &str) -> Result<FileLock> {
         let (record, _) = self.record(name_or_id)?;
+        self.check_overlays(&record)?;
         let paths = self.container_paths(&record.id);
         if record.config.auto_remove
             && Launch::load_if_exists(&paths)?.is_some_and(|launch_config| !launch_config.honors_restart_lock)

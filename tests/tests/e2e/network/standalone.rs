@@ -60,6 +60,18 @@ fn start_fails_while_the_node_cannot_set_up_the_overlay() {
 }
 
 #[test]
+fn restart_keeps_the_container_running_while_the_node_cannot_set_up_the_overlay() {
+    let lab = swarm_with_overlay(&[]);
+    let node = lab.node(1);
+    let network_id = node.skep(&["network", "inspect", "--format", "{{.Id}}", "app"]).ok();
+    node.stop_agent();
+    let outcomes = serde_json::json!({network_id: "the VNI is taken"});
+    std::fs::write(node.run_root.join("net/outcomes.json"), outcomes.to_string()).unwrap();
+    node.skep(&["restart", "web"]).fails_saying(1, &["the VNI is taken"]);
+    assert_eq!(node.skep(&["inspect", "--format", "{{.State.Status}}", "web"]).ok(), "running");
+}
+
+#[test]
 fn connect_applies_its_address_and_aliases_after_a_disconnect_that_reached_no_manager() {
     let lab = swarm_with_overlay(&["--subnet", "10.91.0.0/24"]);
     let (manager, worker) = (lab.node(1), lab.node(2));
@@ -108,6 +120,10 @@ fn compose_on_a_worker_creates_its_networks_and_joins_an_external_overlay() {
     };
     run_on_network("missing").fails_saying(1, &["network missing not found"]);
     run_on_network("app").ok();
+    let list_containers = || worker.skep(&["ps", "-aq"]).ok();
+    let containers = list_containers();
+    run_on_network("missing").fails_saying(1, &["declared as external, but could not be found on this worker"]);
+    assert_eq!(list_containers(), containers);
 
     // Docker's Compose creates a network only after this answer.
     let api = Api::serve(worker, "api").unwrap();
