@@ -315,6 +315,11 @@ impl Engine {
         if let Some(old_container) = old_container {
             let (engine, id) = (self.clone(), old_container.container.id.clone());
             let request = run_blocking(move || engine.with_inherited_volumes(&id, request)).await?;
+            if old_container.is_running() {
+                // A failed replacement restarts the old container, so refuse now if that would not work.
+                let (engine, id) = (self.clone(), old_container.container.id.clone());
+                run_blocking(move || engine.lock_container_for_restart(&id).map(drop)).await?;
+            }
             // Stop the old container first, to free its ports and addresses.
             self.stop_members(project, &[old_container], timeout, on_progress).await?;
             self.create_replacement_container(project, old_container, request, files, on_progress).await?;

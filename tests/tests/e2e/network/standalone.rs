@@ -26,6 +26,13 @@ fn take_vni(node: &Node, vni: &str) {
     });
 }
 
+fn wait_for_vni_conflict(node: &Node) {
+    wait_until(TIMEOUT, "the agent to report the conflict", || {
+        let outcomes = std::fs::read_to_string(node.run_root.join("net/outcomes.json")).unwrap_or_default();
+        outcomes.contains("6000 is taken").then_some(()).ok_or(outcomes)
+    });
+}
+
 #[test]
 fn run_waits_until_a_taken_vni_is_replaced() {
     let lab = swarm_with_overlay(&[]);
@@ -46,10 +53,7 @@ fn start_fails_while_the_node_cannot_set_up_the_overlay() {
     worker.reboot().unwrap();
     take_vni(worker, "6000");
     worker.start_agent().unwrap();
-    wait_until(TIMEOUT, "the agent to report the conflict", || {
-        let outcomes = std::fs::read_to_string(worker.run_root.join("net/outcomes.json")).unwrap_or_default();
-        outcomes.contains("6000 is taken").then_some(()).ok_or(outcomes)
-    });
+    wait_for_vni_conflict(worker);
     for command in ["start", "restart"] {
         worker.skep(&[command, "client"]).fails_saying(1, &["network app could not be set up", "6000 is taken"]);
     }
@@ -69,6 +73,32 @@ fn restart_keeps_the_container_running_while_the_node_cannot_set_up_the_overlay(
     std::fs::write(node.run_root.join("net/outcomes.json"), outcomes.to_string()).unwrap();
     node.skep(&["restart", "web"]).fails_saying(1, &["the VNI is taken"]);
     assert_eq!(node.skep(&["inspect", "--format", "{{.State.Status}}", "web"]).ok(), "running");
+}
+
+#[test]
+fn compose_up_keeps_the_old_container_running_while_the_node_cannot_set_up_its_overlay() {
+    let lab = swarm_with_overlay(&["--opt", &format!("{VXLAN_OPTION}=6000")]);
+    let node = lab.node(1);
+    let file = lab.directory().join("compose.yaml");
+    let text = "services: {client: {image: nginx, networks: [app]}}\nnetworks: {app: {external: true}}\n";
+    std::fs::write(&file, text).unwrap();
+    let up = ["compose", "-p", "shop", "-f", file.to_str().unwrap(), "up", "-d", "--force-recreate"];
+    node.skep(&up).ok();
+    let network_id = node.skep(&["network", "inspect", "--format", "{{.Id}}", "app"]).ok();
+    node.stop_agent();
+    let namespace = format!("--net={}/netns/1-{}", node.run_root.display(), &network_id[..10]);
+    node.namespace.tool(&["nsenter", &namespace, "ip", "link", "del", "vxlan0"]).unwrap();
+    take_vni(node, "6000");
+    node.start_agent().unwrap();
+    wait_for_vni_conflict(node);
+    let read_state =
+        || node.skep(&["inspect", "--format", "{{.State.Status}} {{.State.StartedAt}}", "shop-client-1"]).ok();
+    let state = read_state();
+    wait_until(TIMEOUT, "the agent to list the swarm's networks", || {
+        node.skep(&["node", "ls"]).success().map_err(|error| error.to_string())
+    });
+    node.skep(&up).fails_saying(1, &["6000 is taken"]);
+    assert_eq!(read_state(), state);
 }
 
 #[test]
