@@ -1,4 +1,4 @@
-//! The protobuf types and services, generated from `proto/`. Their documentation is in those files.
+//! The library's protobuf types and services, which never change. Their documentation is in `proto/`.
 
 pub use skep_cluster_api::*;
 

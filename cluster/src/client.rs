@@ -218,7 +218,8 @@ impl Client {
                 Ok(Tunnel { opened: open_response, parts: tunnel_messages.boxed(), sender })
             }
             Some(Part::Failed(failure)) => {
-                Err(OpenError::Refused { message: failure.message, exit_code: failure.exit_code })
+                let exit_code = if failure.exit_code == crate::model::PORT_REFUSED { 1 } else { failure.exit_code };
+                Err(OpenError::Refused { message: failure.message, exit_code })
             }
             _ => Err(Error::new(ErrorKind::Unavailable, "the task's node closed the connection").into()),
         }

@@ -6,17 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use prost::Message;
-
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
 use crate::catalog::replacement_identity;
 use crate::error::Error;
-use crate::model::{Task, TaskReason, TaskState};
+use crate::model::{Task, TaskReason, TaskState, views};
 
-/// The prefix of the task labels that hold data expectations. A volume's name follows it. Users neither set nor see these labels.
-const LABEL_PREFIX: &str = "skep.data/";
 /// The amount added to a volume's generation counter when the leader probes the volume. Each local backup adds only one, so this large step
 /// keeps a stale copy from catching up and appearing current.
 const GENERATION_STEP: u64 = 256;
@@ -122,28 +116,18 @@ pub(crate) fn waits_for_data(task: &Task) -> bool {
         && task.error_reason() == Some(TaskReason::DataUnavailable)
 }
 
-/// Decodes from the task's labels which data each of its volumes must hold, keyed by volume name. A volume without an entry has no such
-/// requirement and may be created.
+/// Which data each of the task's volumes must hold, keyed by volume name. A volume without an entry has no such requirement and may be
+/// created.
 ///
 /// # Errors
-/// Fails if a task label that describes a volume's expected data is not a valid base64-encoded `DataExpectation`.
+/// Fails if the task arrived with an expectation that cannot be decoded.
 pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Error> {
-    let labels =
-        task.annotations.labels.iter().filter_map(|(key, value)| Some((key.strip_prefix(LABEL_PREFIX)?, value)));
-    let decode_expectation = |(volume, value): (&str, &String)| {
-        let expectation = STANDARD.decode(value).ok().and_then(|bytes| DataExpectation::decode(bytes.as_slice()).ok());
-        let decode_error =
-            || Error::bad_argument(format!("cannot read which data volume {volume} must have: upgrade this node"));
-        Ok((volume.to_owned(), expectation.ok_or_else(decode_error)?))
-    };
-    labels.map(decode_expectation).collect()
-}
-
-/// Stores the expected data of each volume in the task's labels, from which [`expectations`] reads it.
-pub(crate) fn attach_expectations(task: &mut Task, expectations: &BTreeMap<String, DataExpectation>) {
-    for (volume, expectation) in expectations {
-        task.annotations.labels.insert([LABEL_PREFIX, volume].concat(), STANDARD.encode(expectation.encode_to_vec()));
+    if let Some(volume) = views::unreadable_expectation(task) {
+        return Err(Error::bad_argument(format!(
+            "cannot read which data volume {volume} must have: upgrade this node"
+        )));
     }
+    Ok(task.status.details.expected_data.clone())
 }
 
 #[cfg(test)]

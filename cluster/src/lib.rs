@@ -20,6 +20,8 @@ pub mod catalog;
 mod certificates;
 mod chunking;
 pub mod client;
+#[path = "../api/src/codec.rs"]
+mod codec;
 mod compat;
 mod control;
 pub mod data_guard;
@@ -41,6 +43,7 @@ mod node_reports;
 pub mod one_off;
 mod orchestrator;
 pub mod problems;
+mod proto;
 mod raft;
 mod reconciler;
 mod releases;

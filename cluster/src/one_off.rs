@@ -73,8 +73,8 @@ fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::StoreTransaction;
     use crate::model::{Mode, ReplicatedJob};
+    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     /// Whether the job is removed after a second, a minute and an hour.

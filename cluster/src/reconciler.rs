@@ -15,10 +15,11 @@ use skep_common::duration::nanoseconds;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::api::{self, Object, StoreAction, StoreTransaction, object, store_action};
+use crate::api;
 use crate::env::{AgentEnv, Clock};
 use crate::error::format_error_chain;
 use crate::liveness;
+use crate::proto::{Object, StoreAction, StoreTransaction, object, store_action};
 use crate::store::{
     AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
     batch_into_transactions,

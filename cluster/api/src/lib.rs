@@ -1,4 +1,6 @@
-//! The swarm's protobuf messages and gRPC services, generated from `cluster/proto`, and the methods of those messages.
+//! The swarm's protobuf messages and gRPC services, as the library exposes them, and the methods of those messages.
+//!
+//! These types never change. Where the protocol has grown since, they are views that omit the newer fields.
 //!
 //! `skep-cluster` re-exports this crate as `api`. It is a separate crate so that an edit in `skep-cluster` does not recompile the generated
 //! code.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crate::api::NodeHealth;
 use crate::env::{AgentEnv, Clock};
 use crate::executor::{Executor, ExecutorError, NetworkConfigResult, NodeNetwork};
-use crate::model::Node;
+use crate::model::{Node, NodeCondition};
 use crate::node_reports::{bounded, bounded_text};
 use crate::timing::Timing;
 
@@ -126,11 +126,15 @@ impl HealthState {
         }
     }
 
-    /// Why the node can start no task; empty if it can. The disk comes first, as it also makes network changes fail.
-    pub(crate) fn unready_reason(&self, now: Instant) -> String {
+    /// Why the node can start no task, with a text that is empty if it can. The disk comes first, as it also makes network changes fail.
+    pub(crate) fn condition(&self, now: Instant) -> (NodeCondition, String) {
         let disk_error = self.lock().disk_error.clone();
-        let network_reason = || Some(format!("{}{}", Node::NETWORK_ERROR_PREFIX, self.network_error(now)?));
-        bounded_text(&disk_error.or_else(network_reason).unwrap_or_default())
+        let (condition, text) = match (disk_error, self.network_error(now)) {
+            (Some(error), _) => (NodeCondition::DiskError, error),
+            (_, Some(error)) => (NodeCondition::NetworkError, format!("{}{error}", Node::NETWORK_ERROR_PREFIX)),
+            _ => (NodeCondition::Normal, String::new()),
+        };
+        (condition, bounded_text(&text))
     }
 
     /// Why a load balancer should send no clients to the node, even if it takes tasks.
@@ -209,7 +213,7 @@ mod tests {
                 result.map_err(|error| ExecutorError::Temporary(error.to_owned()))
             };
             assert!(self.health.observe_network_change(&self.clock, &self.network, change).now_or_never().is_some());
-            self.health.unready_reason(self.clock.instant())
+            self.health.condition(self.clock.instant()).1
         }
 
         fn report(&self) -> NodeHealth {
@@ -238,7 +242,7 @@ mod tests {
         let Fixture { health, clock, network } = Fixture::new();
         let mut change = Box::pin(health.observe_network_change(&clock, &network, std::future::pending()));
         assert!((&mut change).now_or_never().is_none());
-        let after = |seconds| health.unready_reason(clock.instant() + Duration::from_secs(seconds));
+        let after = |seconds| health.condition(clock.instant() + Duration::from_secs(seconds)).1;
         assert_eq!(after(119), "");
         assert!(after(120).ends_with("has not ended after 120 seconds"));
     }

@@ -56,7 +56,7 @@ mod tests {
                 let condition = RestartCondition::None;
                 task.spec.restart = Some(RestartPolicy { condition, ..task.spec.restart_policy() });
             },
-            |task| data_guard::attach_expectations(task, &[("data".to_owned(), Default::default())].into()),
+            |task| task.status.details.expected_data = [("data".to_owned(), Default::default())].into(),
         ];
         for change in changes {
             let mut task = task.clone();

@@ -17,13 +17,13 @@ use super::reporter::Reporter;
 use super::task::Shared;
 use super::worker::{LocalTasks, Worker};
 use super::{AgentConfig, ManagerLink};
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{
+use crate::env::AgentEnv;
+use crate::model::{NodeCondition, NodeDescription, TaskId, TaskReport};
+use crate::proto::dispatcher_client::DispatcherClient;
+use crate::proto::{
     AppliedRequest, AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest, TaskStatusUpdate,
     TellUsageRequest, UpdateTaskStatusRequest,
 };
-use crate::env::AgentEnv;
-use crate::model::{NodeDescription, TaskId, TaskReport};
 use crate::store::LEVEL;
 use crate::timing::usage_sample_intervals;
 use crate::transport::ConnectionKind;
@@ -137,13 +137,15 @@ async fn register_and_run_session(
         crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
     let mut authority_changes = config.authority.subscribe();
     let current_authority = authority_changes.borrow_and_update().clone();
+    let (condition, unready_reason) = check_readiness(config, worker.shared());
     let request = SessionRequest {
         description: description.clone().map(|host| NodeDescription { level: LEVEL, ..host }),
         authority: Some(current_authority).filter(|current_authority| !current_authority.trusted.is_empty()),
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
-        disk_trouble: check_readiness(config, worker.shared()),
+        disk_trouble: unready_reason,
+        condition: Some(condition.into()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
     let first_message =
@@ -211,11 +213,11 @@ async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
 }
 
-/// Why the node can start no task; empty if it can.
-fn check_readiness(config: &AgentConfig, shared_state: &Shared) -> String {
+/// Why the node can start no task, with a text that is empty if it can.
+fn check_readiness(config: &AgentConfig, shared_state: &Shared) -> (NodeCondition, String) {
     let now = config.env.clock.instant();
     config.health.set_disk_error(shared_state.disk.check_health(now, config.timing));
-    config.health.unready_reason(now)
+    config.health.condition(now)
 }
 
 async fn send_heartbeats(
@@ -233,7 +235,7 @@ async fn send_heartbeats(
         let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = read_network_report.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
-        let unready_reason = check_readiness(config, shared_state);
+        let (condition, unready_reason) = check_readiness(config, shared_state);
         let restart_pending = config.executor.upgrader().is_some_and(|upgrader| upgrader.is_restart_pending());
         let request = HeartbeatRequest {
             session_id,
@@ -242,6 +244,7 @@ async fn send_heartbeats(
             usage: task_usage,
             busy_quarters,
             disk_trouble: unready_reason,
+            condition: Some(condition.into()),
             restart_pending,
             health: Some(config.health.report(&config.env)),
         };
@@ -306,9 +309,14 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let send_announcement = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);
-        let unready_reason = config.health.unready_reason(config.env.clock.instant());
-        let last_heartbeat =
-            HeartbeatRequest { session_id, returns: true, disk_trouble: unready_reason, ..HeartbeatRequest::default() };
+        let (condition, unready_reason) = config.health.condition(config.env.clock.instant());
+        let last_heartbeat = HeartbeatRequest {
+            session_id,
+            returns: true,
+            disk_trouble: unready_reason,
+            condition: Some(condition.into()),
+            ..HeartbeatRequest::default()
+        };
         client.heartbeat(last_heartbeat).await.map_err(SessionError::from)
     };
     // If the leader misses the restart announcement, it marks the node down after the usual, shorter timeout.

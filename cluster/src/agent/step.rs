@@ -7,6 +7,7 @@ use crate::model::{ContainerStatus, PortStatus, Task, TaskReason, TaskState, Tas
 
 /// The next action for a task.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "an action is returned and used at once")]
 pub(crate) enum Action {
     /// The task has reached a new state.
     Advance(TaskStatus),

@@ -197,7 +197,7 @@ impl TaskManager {
             self.update_container().await;
         }
         if let Some(status) = status_with_started_container(&self.task, &observation) {
-            self.task.status = status;
+            self.task.set_status(status.into());
             self.queue_report();
         }
         let has_lost_lease = self.task.desired_state == TaskState::Running

@@ -9,8 +9,8 @@ use skep_common::duration::SECOND_NS;
 use skep_common::human::ellipsis;
 
 use super::settings::Settings;
-use crate::api::{Alert, Problem, StoreAction};
 use crate::problems::Kind;
+use crate::proto::{Alert, Problem, StoreAction};
 use crate::store::alerts::{alert_key, is_heartbeat};
 use crate::store::{View, remove_record};
 
@@ -307,7 +307,7 @@ fn shortened(problem: &Problem) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{AlertTarget, StoreTransaction};
+    use crate::proto::{AlertTarget, StoreTransaction};
 
     fn at(seconds: i64) -> Time {
         Time { wall_ns: seconds * SECOND_NS, monotonic_ns: seconds * SECOND_NS }

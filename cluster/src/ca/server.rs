@@ -259,8 +259,8 @@ fn node_certificate_validity(cluster: &Cluster) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{StoreAction, StoreTransaction};
     use crate::ca::certificate_validity_period;
+    use crate::proto::{StoreAction, StoreTransaction};
 
     fn view(role: NodeRole, removed: bool) -> View {
         let now = SystemTime::now();

@@ -22,14 +22,14 @@ use super::{
     Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error, withdrawn,
 };
 use crate::api::route_keys_server::RouteKeys;
-use crate::api::{
+use crate::env::AgentEnv;
+use crate::error::Error;
+use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
+use crate::proto::{
     DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
     ListRouteKeysResponse, ObjectKind, RetiredAccount, RotateRouteCaRequest, RouteAuthority, RouteCertificate,
     RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
 };
-use crate::env::AgentEnv;
-use crate::error::Error;
-use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
 use crate::routes::RouteResolver;
 use crate::store::{Store, View, remove, remove_record, update};
 

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use super::driver::put;
-use crate::api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
+use crate::proto::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
 
 /// The maximum number of spare certificates per host.

@@ -10,7 +10,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use super::plan::after;
 use super::{sha256_base64url, spares};
-use crate::api::{RouteAuthority, StoreAction, WithdrawnKey};
+use crate::proto::{RouteAuthority, StoreAction, WithdrawnKey};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
 /// How long a withdrawn key is remembered, counted from the expiry of its certificate.

@@ -1,17 +1,19 @@
 //! Calls about HTTP routes and their certificates, through this manager's agent.
 
+use std::collections::BTreeMap;
+
 use futures::future::BoxFuture;
 
 use super::volumes::{calls, unwrap_response};
 use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::route_keys_client::RouteKeysClient;
-use crate::api::routes_client::RoutesClient;
-use crate::api::{
-    DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest, ImportCertificateResponse,
-    ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest,
-    RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
-};
 use crate::error::Error;
+use crate::proto::routes_client::RoutesClient;
+use crate::proto::{
+    DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest, ImportCertificateResponse,
+    ListRefusedPortsRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest, ListRoutesResponse,
+    RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
+};
 
 calls! {
     RouteKeysClient:
@@ -39,6 +41,17 @@ impl Client {
     pub async fn list_routes(&self) -> Result<ListRoutesResponse, Error> {
         let mut client = RoutesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         unwrap_response(client.list_routes(ListRoutesRequest {}).await, "a manager")
+    }
+
+    /// Connects to the route ports of converged services. Returns an error text for each service ID and port that every task refuses.
+    ///
+    /// # Errors
+    /// The leader is unreachable. The kind is `NotSupported` if its release is older than 0.3.0.
+    pub async fn refused_ports(&self, service_ids: Vec<String>) -> Result<BTreeMap<(String, u32), String>, Error> {
+        let request = ListRefusedPortsRequest { service_ids };
+        let response = RoutesClient::new(self.channel.clone()).list_refused_ports(request).await;
+        let ports = unwrap_response(response, "a manager")?.ports;
+        Ok(ports.into_iter().map(|it| ((it.service_id, it.port), it.error)).collect())
     }
 
     /// The root certificate of the internal CA, in PEM. The CA is created if there is none yet.

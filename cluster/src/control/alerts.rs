@@ -16,15 +16,15 @@ use crate::alerts::format::{FORMATS, Message};
 use crate::alerts::settings::{self, DAY_NS, Settings, check_duration};
 use crate::alerts::url;
 use crate::api::alert_control_server::AlertControl;
-use crate::api::{
-    AlertConfig, AlertFormat, AlertObjectRequest, AlertResponse, AlertSettings, AlertSilence, AlertTarget,
-    CreateAlertSilenceRequest, CreateAlertTargetRequest, GetAlertConfigRequest, ListedAlertKind, ListedAlertSilence,
-    ListedAlertTarget, ProblemSettings, StoreAction, UpdateAlertKindRequest,
-};
 use crate::error::Error;
 use crate::executor::WebhookSender;
 use crate::model::BlobKind;
 use crate::problems::Kind;
+use crate::proto::{
+    AlertConfig, AlertFormat, AlertObjectRequest, AlertResponse, AlertSettings, AlertSilence, AlertTarget,
+    CreateAlertSilenceRequest, CreateAlertTargetRequest, GetAlertConfigRequest, ListedAlertKind, ListedAlertSilence,
+    ListedAlertTarget, ProblemSettings, StoreAction, UpdateAlertKindRequest,
+};
 use crate::store::alerts::is_heartbeat;
 use crate::store::releases::STACK_LABEL;
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};

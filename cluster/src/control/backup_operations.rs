@@ -10,14 +10,14 @@ use super::idempotency::IdempotencyKey;
 use super::spec::check_encoded_size;
 use super::volumes::{delegate_unary, require_level, resolve_current_node, resolve_operation};
 use crate::api::backup_control_server::BackupControl;
-use crate::api::{
+use crate::error::Error;
+use crate::model::Node;
+use crate::proto::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, DescribeOperationResponse,
     ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, RemoveSnapshotsRequest,
     RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationResponse, StartRestoreRequest,
     StartRestoreResponse, StartVerificationRequest, StoreAction, VolumeAction, VolumeOperation, VolumeStep,
 };
-use crate::error::Error;
-use crate::model::Node;
 use crate::store::{RECORDS_SINCE, VOLUMES_SINCE, View, create};
 use crate::volumes::checks::{damaged_snapshots, repository_operation};
 use crate::volumes::requests::find_target;

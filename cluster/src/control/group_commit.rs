@@ -12,9 +12,9 @@ use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
 use super::{ControlService, idempotency, propose_error_to_api};
-use crate::api::store_action::Action;
-use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
+use crate::proto::store_action::Action;
+use crate::proto::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
 /// How often a change is attempted if it conflicts with concurrent writes to the same object.

@@ -15,11 +15,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::*;
-use crate::api::{
+use crate::env::{Chance, SeededRng};
+use crate::proto::{
     Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
     StoreTransaction, TaskSpec, service_spec,
 };
-use crate::env::{Chance, SeededRng};
 use crate::store::MemoryStore;
 
 const CLIENTS: usize = 5;

@@ -199,8 +199,8 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::StoreTransaction;
     use crate::model::{Annotations, NodeDescription};
+    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

@@ -91,8 +91,8 @@ fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::model::{Network, Node, Service, Task};
+    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     /// The IDs of all objects in a response, by kind.

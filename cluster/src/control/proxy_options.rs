@@ -9,14 +9,14 @@ use super::idempotency::IdempotencyKey;
 use super::volumes::delegate_unary;
 use super::{ControlService, backups, secrets};
 use crate::api::route_settings_server::RouteSettings;
-use crate::api::{
-    GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, StoreAction, UpdateClusterResponse,
-    UpdateProxyOptionsRequest,
-};
 use crate::certificates::{self, fallback_certificate};
 use crate::error::Error;
 use crate::executor::DnsClient;
 use crate::model::{Blob, BlobKind, OptionSecret, ProxySpec, ServiceSpec, check_may_leave_managers, proxy_node_filter};
+use crate::proto::{
+    GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, StoreAction, UpdateClusterResponse,
+    UpdateProxyOptionsRequest,
+};
 use crate::routes::secrets::{find_any_secret, secret_data};
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
 

@@ -8,13 +8,13 @@ use super::releases::find_release;
 use super::services::check_spec_is_current;
 use super::{ControlService, idempotency, logins, networks, propose_error_to_api, refs, secrets, spec};
 use crate::allocator;
+use crate::api;
 use crate::api::trial::Change;
-use crate::api::{
-    self, CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, StartReleaseRequest, StoreAction,
-    UpdateBlobRequest,
-};
 use crate::error::Error;
 use crate::model::ServiceSpec;
+use crate::proto::{
+    CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, StartReleaseRequest, StoreAction, UpdateBlobRequest,
+};
 use crate::releases::{self, Draft, Monitor, ServiceChange, Start, Validator, step_error};
 use crate::store::{RECORDS_SINCE, View, create, require_min_schema_level};
 

@@ -8,14 +8,15 @@ use skep_routes::{Middleware, Resolved, Route, Severity, Tls, TraefikConfig};
 use tonic::{Request, Response, Status};
 
 use super::{ControlService, propose_error_to_api};
-use crate::api::routes_server::Routes;
-use crate::api::{
-    GetRouteCaRequest, GetRouteCaResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest,
-    RetryCertificateResponse, RouteStatus,
-};
 use crate::certificates;
 use crate::error::Error;
 use crate::model::{Node, ROUTES_SINCE, proxy_node_filter};
+use crate::proto::routes_server::Routes;
+use crate::proto::{
+    GetRouteCaRequest, GetRouteCaResponse, ListRefusedPortsRequest, ListRefusedPortsResponse, ListRoutesRequest,
+    ListRoutesResponse, RetryCertificateRequest, RetryCertificateResponse, RouteStatus,
+};
+use crate::releases::probe;
 use crate::routes::errors::{configuration_errors, count_backends};
 use crate::routes::parse_declaration;
 use crate::store::{ServiceGroup, View, require_min_schema_level};
@@ -32,6 +33,15 @@ impl Routes for ControlService {
         // Run on a blocking thread, because the listing parses certificates and keys.
         let route_listing = self.env.run_blocking(move || list_routes(&view, &resolved_routes, now_ns)).await;
         route_listing.map(Response::new).map_err(|error| Status::internal(format!("cannot list the routes: {error}")))
+    }
+
+    async fn list_refused_ports(
+        &self,
+        request: Request<ListRefusedPortsRequest>,
+    ) -> Result<Response<ListRefusedPortsResponse>, Status> {
+        let (view, ids) = (self.read_linearizable_view().await?, request.into_inner().service_ids);
+        let ports = probe::refused_ports(&self.logs, self.env.clock.as_ref(), &view, &ids).await;
+        Ok(Response::new(ListRefusedPortsResponse { ports }))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {

@@ -93,7 +93,7 @@ impl ControlService {
     }
 }
 
-pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<api::StoreAction>, Error> {
+pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<crate::proto::StoreAction>, Error> {
     match refs::blob_by_name(view, blob.kind, blob.name()) {
         Some(_) => Err(Error::conflict(format!("{} {} already exists", blob.kind, blob.name()))),
         None => Ok(vec![create(blob.clone())]),

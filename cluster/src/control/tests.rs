@@ -7,12 +7,12 @@ use skep_common::ErrorKind::{
 use tonic::{Request, Status};
 
 use super::*;
-use crate::api::{
+use crate::model;
+use crate::proto::{
     Annotations, Attachment, BlobKind, BlobReference, Cluster, ClusterSpec, ContainerSpec, EndpointSpec, GlobalService,
     IpamConfig, Network, NetworkAttachmentSpec, NetworkSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
     Placement, PortConfig, PublishMode, ReplicatedService, Service, ServiceSpec, TaskSpec, object, service_spec,
 };
-use crate::model;
 use crate::store::{ApplyError, LEVEL, MemoryStore, create, update};
 
 fn annotations(name: &str) -> Option<Annotations> {

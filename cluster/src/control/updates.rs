@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use super::spec;
 use crate::error::Error;
 use crate::model::{
-    AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UPDATE_IN_PROGRESS, UpdateState,
-    UpdateStatus, requires_replacement,
+    AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UpdateState, UpdateStatus,
+    requires_replacement,
 };
 use crate::store::{AdmissionState, View};
 
@@ -227,7 +227,6 @@ fn continued_update_status(
 ) -> Option<UpdateStatus> {
     let (status, current_spec, new_spec) =
         (stored_service.update_status.clone()?, &stored_service.spec, &updated_service.spec);
-    let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.to_owned());
     // Scaling alone does not resume a failed update, because the user needs the added tasks to work.
     let only_scales = current_spec.mode != new_spec.mode
         && ServiceSpec { mode: new_spec.mode, ..current_spec.clone() }.has_same_settings(new_spec);
@@ -237,16 +236,14 @@ fn continued_update_status(
     };
     match status.state {
         // Existing canary tasks count towards the new canary count.
-        UpdateState::Canary if canary_count(current_spec) != canary_count(new_spec) => {
-            Some(UpdateStatus { state, message, ..status })
-        }
+        UpdateState::Canary if canary_count(current_spec) != canary_count(new_spec) => Some(status.in_progress(false)),
         UpdateState::Canary | UpdateState::Updating | UpdateState::RollbackStarted => Some(status),
         UpdateState::Paused if update_failed => {
             if only_scales || current_spec.task == new_spec.task && !has_old_tasks() {
                 return Some(status);
             }
             let since_version = updated_service.spec_version;
-            Some(UpdateStatus { state, message, started_at_ns: now_ns, completed_at_ns: 0, since_version, ..status })
+            Some(UpdateStatus { started_at_ns: now_ns, completed_at_ns: 0, since_version, ..status.in_progress(false) })
         }
         UpdateState::RollbackPaused if only_scales && has_old_tasks() => Some(status),
         _ => None,
@@ -271,8 +268,7 @@ pub(super) fn promote_canary(stored_service: &Service) -> Result<Service, Error>
             };
             Error::conflict(format!("service {name} has no canary to promote: {error_hint}"))
         })?;
-    let (state, message) = (UpdateState::Updating, UPDATE_IN_PROGRESS.into());
-    let status = UpdateStatus { state, message, promoted: true, ..status };
+    let status = UpdateStatus { promoted: true, ..status.in_progress(false) };
     Ok(Service { update_status: Some(status), ..stored_service.clone() })
 }
 

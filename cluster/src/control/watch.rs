@@ -123,7 +123,7 @@ fn build_watch_response<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
+    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     #[test]

@@ -33,24 +33,25 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::debounce::Debouncer;
-use crate::api::{
-    self, AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
+use crate::env::AgentEnv;
+use crate::model::{
+    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX, TaskId,
+    TaskReport, TaskStatus, is_usable_data_path_address,
+};
+use crate::node_reports::NodeReports;
+use crate::proto::{
+    AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
     HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
     TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
 };
-use crate::env::AgentEnv;
-use crate::model::{
-    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeId, NodeState, SPEC_BYTES_MAX, TaskId, TaskReport, TaskStatus,
-    is_usable_data_path_address,
-};
-use crate::node_reports::NodeReports;
 use crate::store::Store;
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
 use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer};
 use crate::usage::UsageHub;
+use crate::{api, proto};
 use drains::ApplyProgress;
-use nodes::{NodeChanges, set_node_state};
+use nodes::{NodeChanges, reported_condition, set_node_state};
 use sessions::Sessions;
 use status::TaskStatusQueue;
 use tables::Tables;
@@ -60,9 +61,6 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Status message of each node when most nodes miss their heartbeats at once.
 const MASS_FAILURE_MESSAGE: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
-/// Status message of a manager whose agent has announced a restart. It is stored for the next leader, because the restarting manager may be
-/// the current leader.
-const AGENT_RESTART_MESSAGE: &str = "its agent stops to start again";
 /// The number of messages queued for a node. A slow node blocks only its own stream.
 const STREAM_DEPTH: usize = 4;
 /// The state schema version from which managers support node network reports.
@@ -196,7 +194,7 @@ impl Shared {
     /// nodes whose agents are restarting.
     async fn require_nodes_to_reregister(&self) -> Vec<NodeId> {
         let view = self.store.view();
-        let restarting_nodes = view.nodes().values().filter(|node| node.status.message == AGENT_RESTART_MESSAGE);
+        let restarting_nodes = view.nodes().values().filter(|node| node.condition() == NodeCondition::Restarting);
         let restarting_nodes = restarting_nodes.map(|node| node.id.clone()).collect();
         let is_alive = |node: &&Arc<Node>| !node.is_down() && node.has_registered();
         let ids: Vec<NodeId> = view.nodes().values().filter(is_alive).map(|node| node.id.clone()).collect();
@@ -208,6 +206,7 @@ impl Shared {
                 set_node_state(
                     node,
                     NodeState::Unknown,
+                    NodeCondition::Normal,
                     "waiting for the node to reconnect after a leader change",
                     now_ns,
                 );
@@ -268,7 +267,7 @@ impl Shared {
         let sessions = self.sessions.clone();
         let mark_unknown = self.nodes.update_nodes(silent_nodes.to_vec(), move |node| {
             if sessions.is_node_suspected_down(&node.id) {
-                set_node_state(node, NodeState::Unknown, MASS_FAILURE_MESSAGE, now_ns);
+                set_node_state(node, NodeState::Unknown, NodeCondition::Normal, MASS_FAILURE_MESSAGE, now_ns);
             }
         });
         if let Err(error) = mark_unknown.await {
@@ -291,7 +290,7 @@ impl Shared {
         let sessions = self.sessions.clone();
         let node_update = self.nodes.update_nodes(expired_nodes.to_vec(), move |node| {
             if !sessions.has_session(&node.id) {
-                set_node_state(node, NodeState::Down, "heartbeat failure", now_ns);
+                set_node_state(node, NodeState::Down, NodeCondition::Normal, "heartbeat failure", now_ns);
             }
         });
         match node_update.await {
@@ -321,7 +320,7 @@ impl Shared {
         &self,
         id: &NodeId,
         network_report: Option<NetworkReport>,
-        message: String,
+        (condition, message): (NodeCondition, String),
     ) -> Result<(), Status> {
         let view = self.store.view();
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
@@ -330,14 +329,20 @@ impl Shared {
         // Network reports are stored only once every manager supports them.
         let changed_report = network_report
             .filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_same_network_report(report));
-        if !is_not_ready && changed_report.is_none() && node.has_equivalent_status_message(&message) {
+        // The text of a disk error is not updated, because each change is a write to the Raft log.
+        let is_stored = match (node.condition(), condition) {
+            (NodeCondition::Restarting, NodeCondition::Normal) => true,
+            (NodeCondition::NetworkError, _) => node.status.message == message,
+            (stored_condition, _) => stored_condition == condition,
+        };
+        if !is_not_ready && changed_report.is_none() && is_stored {
             return Ok(());
         }
         let now_ns = self.env.clock.now_ns();
         let node_update = self.nodes.update_nodes(vec![id.clone()], move |node| {
             // A heartbeat must set the node to `Ready`, because a new leader may have marked it `Unknown` after it registered. Registering
             // a node that is still `Ready` writes nothing, so it does not cancel that pending change.
-            set_node_state(node, NodeState::Ready, &message, now_ns);
+            set_node_state(node, NodeState::Ready, condition, &message, now_ns);
             if changed_report.is_some() {
                 node.network_report.clone_from(&changed_report);
             }
@@ -361,9 +366,9 @@ impl Shared {
         if !is_manager || !view.nodes().values().any(is_other_manager) {
             return;
         }
-        let record_restart = self
-            .nodes
-            .update_nodes(vec![id.clone()], |node| AGENT_RESTART_MESSAGE.clone_into(&mut node.status.message));
+        let record_restart = self.nodes.update_nodes(vec![id.clone()], |node| {
+            node.set_condition(NodeCondition::Restarting, Node::RESTARTING_MESSAGE)
+        });
         if let Err(error) = record_restart.await {
             tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
@@ -453,7 +458,7 @@ fn printable_hostname(reported_hostname: &str) -> String {
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl api::dispatcher_server::Dispatcher for Dispatcher {
+impl proto::dispatcher_server::Dispatcher for Dispatcher {
     type SessionStream = MessageStream<SessionMessage>;
     type AssignmentsStream = MessageStream<SplicedAssignments>;
 
@@ -507,7 +512,8 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         let view = store.view();
         let registration = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
             let is_first_registration = node.description.is_none();
-            set_node_state(node, NodeState::Ready, &Node::disk_error_message(&request.disk_trouble), now_ns);
+            let (condition, message) = reported_condition(request.condition, &request.disk_trouble);
+            set_node_state(node, NodeState::Ready, condition, &message, now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.display_address(addr.ip().to_canonical()).to_string();
             }
@@ -560,6 +566,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             disk_trouble: disk_error,
             restart_pending,
             health: node_health,
+            condition,
         } = request.into_inner();
         let session = self.shared.sessions.record_node_heartbeat(
             &caller.node_id,
@@ -581,11 +588,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
             self.shared.node_reports.record(&caller.node_id, node_health, self.shared.env.clock.now_ns());
         }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
-        let message = match restart_pending && disk_error.is_empty() {
-            true => Node::RESTART_PENDING.to_owned(),
-            false => Node::disk_error_message(&disk_error),
+        let condition = match restart_pending && disk_error.is_empty() {
+            true => (NodeCondition::RestartPending, Node::RESTART_PENDING.to_owned()),
+            false => reported_condition(condition, &disk_error),
         };
-        self.shared.record_heartbeat(&caller.node_id, network_report, message).await?;
+        self.shared.record_heartbeat(&caller.node_id, network_report, condition).await?;
         if is_restarting {
             self.shared.record_agent_restart(&caller.node_id).await;
         }
@@ -672,7 +679,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         self.shared.sessions.remove_node_session(&caller.node_id);
         let now_ns = self.shared.env.clock.now_ns();
         let node_update = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
-            set_node_state(node, NodeState::Down, Node::LEFT_MESSAGE, now_ns);
+            set_node_state(node, NodeState::Down, NodeCondition::Left, Node::LEFT_MESSAGE, now_ns);
         });
         node_update.await.map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(node.id = %caller.node_id, "node left");

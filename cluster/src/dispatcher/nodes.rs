@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::model::{Node, NodeId, NodeState};
+use crate::model::{Node, NodeCondition, NodeId, NodeState, views};
 use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_into_transactions, update};
 
 type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
@@ -121,12 +121,24 @@ async fn commit_node_changes(store: &dyn Store, requests: &[Request]) -> BTreeMa
 }
 
 /// Sets a node's state. If the state changes, also records the time, in nanoseconds since the epoch.
-pub(super) fn set_node_state(node: &mut Node, state: NodeState, message: &str, now_ns: i64) {
+pub(super) fn set_node_state(node: &mut Node, state: NodeState, condition: NodeCondition, message: &str, now_ns: i64) {
     if node.status.state != state {
         node.status.since_ns = now_ns;
     }
     node.status.state = state;
-    message.clone_into(&mut node.status.message);
+    node.set_condition(condition, message);
+}
+
+/// The condition and the status message of a node that reports `error`. Earlier releases send no condition with it.
+pub(super) fn reported_condition(condition: Option<i32>, error: &str) -> (NodeCondition, String) {
+    let message = Node::disk_error_message(error);
+    let condition = match condition.map(NodeCondition::try_from) {
+        _ if message.is_empty() => NodeCondition::Normal,
+        Some(Ok(NodeCondition::NetworkError)) => NodeCondition::NetworkError,
+        Some(_) => NodeCondition::DiskError,
+        None => views::node_condition(&message),
+    };
+    (condition, message)
 }
 
 #[cfg(test)]
@@ -146,8 +158,11 @@ mod tests {
         }
         let before = store.view().version();
         let changes = NodeChanges::new();
-        let register =
-            |id: &NodeId| changes.update_nodes(vec![id.clone()], |node| set_node_state(node, NodeState::Ready, "", 7));
+        let register = |id: &NodeId| {
+            changes.update_nodes(vec![id.clone()], |node| {
+                set_node_state(node, NodeState::Ready, NodeCondition::Normal, "", 7)
+            })
+        };
         let registered = join_all(ids.iter().map(register));
         tokio::select! {
             () = changes.run_commit_loop(&store) => {}

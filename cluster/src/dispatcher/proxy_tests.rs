@@ -8,12 +8,12 @@ use super::super::assignments::SentAssignments;
 use super::super::drains::ApplyProgress;
 use super::super::tables::{AffectedNodes, Directory};
 use super::*;
-use crate::api::{AssignmentsMessage, SplicedAssignments, StoreAction};
 use crate::env::AgentEnv;
 use crate::model::{
     AssignmentKey, Batch, BlobKind, BlobVersion, Change, Cluster, Node, NodeAvailability, NodeDescription, NodeState,
     ROUTES_SINCE, Service,
 };
+use crate::proto::{AssignmentsMessage, SplicedAssignments, StoreAction};
 use crate::store::{MemoryStore, Store, create, update};
 use crate::timing::Timing;
 

@@ -4,11 +4,11 @@ use proptest::prelude::*;
 
 use super::super::assignments::SentAssignments;
 use super::*;
-use crate::api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::model::{
     Annotations, Attachment, Batch, Blob, BlobReference, BlobVersion, NetworkAttachment, NetworkAttachmentSpec, Node,
     NodeAttachment, NodeDescription, NodeState, Service, TaskStatus,
 };
+use crate::proto::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::store::{create, remove, update};
 
 fn commit(view: &mut Arc<View>, actions: Vec<StoreAction>) {

@@ -297,8 +297,8 @@ impl LogBroker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::StoreAction;
     use crate::model::{BrokerRequest, Service, Task, TaskState, TaskStatus};
+    use crate::proto::StoreAction;
     use crate::store::{MemoryStore, create};
 
     type Orders = mpsc::Receiver<Result<SubscriptionMessage, Status>>;

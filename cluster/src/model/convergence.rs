@@ -19,6 +19,9 @@ pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 180 * SECOND_NS;
 /// part of the protocol.
 pub const LOOPBACK_ONLY: &str = "listens only on the loopback address";
 
+/// The exit code with which an executor reports that a container has refused the connection of a port tunnel. Clients see 1.
+pub const PORT_REFUSED: i32 = 111;
+
 /// A service with its tasks and their nodes.
 #[derive(Debug)]
 pub struct ServiceTasks<'a> {

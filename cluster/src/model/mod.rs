@@ -31,6 +31,7 @@ mod task_reason;
 mod template;
 mod tunnel;
 mod update;
+pub(crate) mod views;
 mod volume;
 
 pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
@@ -50,6 +51,7 @@ pub(crate) use crate::api::{
     ManagerStatus, Meta, NodeAuthority, NodeRole, NodeState, Placement, PlacementStrategy, Reachability, Rebalance,
     RestartCondition, RootCa, UpdateFailureAction, UpdateOrder,
 };
+pub(crate) use crate::proto::{NodeCondition, UpdateDetails};
 pub use assignment::{AssignedNetwork, NetworkEndpoint, NetworkService, NetworkTables};
 pub(crate) use assignment::{Assignment, AssignmentKey, Assignments, Batch, Change};
 pub(crate) use attachment::Attachment;
@@ -57,7 +59,7 @@ pub(crate) use autoscale::Load;
 pub(crate) use cluster::{
     Cluster, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, NODE_PORT, check_heartbeat_period,
 };
-pub use convergence::{LOOPBACK_ONLY, PROGRESS_TIMEOUT_DEFAULT_NS, ServiceTasks, StallTimer};
+pub use convergence::{LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, ServiceTasks, StallTimer};
 pub(crate) use ids::{AttachmentId, BlobId, ClusterId, ServiceId};
 pub use ids::{NetworkId, NodeId, TaskId};
 pub(crate) use log::{BrokerRequest, LogBatch, TaskLine};

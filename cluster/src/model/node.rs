@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::{
-    Annotations, ManagerStatus, Meta, NetworkId, NetworkReport, NodeAuthority, NodeAvailability, NodeDescription,
-    NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources,
+    Annotations, ManagerStatus, Meta, NetworkId, NetworkReport, NodeAuthority, NodeAvailability, NodeCondition,
+    NodeDescription, NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources, views,
 };
 
 /// The desired configuration of a node.
@@ -29,6 +29,8 @@ pub struct NodeStatus {
     pub addr: String,
     /// When this state began, nanoseconds since the epoch (leader's clock).
     pub since_ns: i64,
+    /// What `message` describes; `None` in a node that was neither stored nor received.
+    pub(crate) condition: Option<NodeCondition>,
 }
 
 /// The address of a node's load balancer on a network.
@@ -70,6 +72,8 @@ pub struct Node {
 impl Node {
     /// The status message of a node that has left the swarm.
     pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
+    /// The status message of a manager whose agent has announced a restart.
+    pub(crate) const RESTARTING_MESSAGE: &str = "its agent stops to start again";
     /// Prefix of the status message of a node that can start no task. It is stored, and other releases match on it.
     pub const UNREADY_PREFIX: &str = "takes no new tasks: ";
     /// The text after `UNREADY_PREFIX` if the cause is the node's networks rather than its disk.
@@ -79,15 +83,13 @@ impl Node {
     pub const RESTART_PENDING: &str = "restart pending: a new skep binary is installed; run \"systemctl restart \
                                        skep-agent\" there, on one manager at a time";
 
-    /// Whether the status message reports the same condition as `message`. Details of a disk failure do not count: each change is
-    /// a write to the Raft log.
-    pub(crate) fn has_equivalent_status_message(&self, message: &str) -> bool {
-        if self.has_network_error() || Self::is_network_error(message) {
-            return self.status.message == message;
-        }
-        let classify_message =
-            |message: &str| (message.starts_with(Self::UNREADY_PREFIX), message == Self::RESTART_PENDING);
-        classify_message(&self.status.message) == classify_message(message)
+    pub(crate) fn condition(&self) -> NodeCondition {
+        self.status.condition.unwrap_or_else(|| views::node_condition(&self.status.message))
+    }
+
+    pub(crate) fn set_condition(&mut self, condition: NodeCondition, message: &str) {
+        self.status.condition = Some(condition);
+        message.clone_into(&mut self.status.message);
     }
 
     /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
@@ -100,21 +102,17 @@ impl Node {
 
     /// Whether the node cannot write to its disk or cannot change its networks. Running tasks may continue, but none can start.
     pub(crate) fn is_unready(&self) -> bool {
-        self.unready_reason().is_some()
+        matches!(self.condition(), NodeCondition::DiskError | NodeCondition::NetworkError)
     }
 
     /// Why the node can start no task although its agent is connected.
     pub fn unready_reason(&self) -> Option<&str> {
-        self.status.message.strip_prefix(Self::UNREADY_PREFIX)
+        self.is_unready().then(|| self.status.message.trim_start_matches(Self::UNREADY_PREFIX))
     }
 
     /// Whether the node is unready because it cannot change its networks.
     pub(crate) fn has_network_error(&self) -> bool {
-        Self::is_network_error(&self.status.message)
-    }
-
-    fn is_network_error(message: &str) -> bool {
-        message.strip_prefix(Self::UNREADY_PREFIX).is_some_and(|reason| reason.starts_with(Self::NETWORK_ERROR_PREFIX))
+        self.condition() == NodeCondition::NetworkError
     }
 
     /// The node's hostname; empty until it first registers.
@@ -146,7 +144,7 @@ impl Node {
 
     /// Whether the node has announced that it is leaving the swarm. Such a node never returns with the same ID.
     pub(crate) fn has_left(&self) -> bool {
-        self.is_down() && self.status.message == Self::LEFT_MESSAGE
+        self.is_down() && self.condition() == NodeCondition::Left
     }
 
     /// The host's resources; `None` until the node first registers.

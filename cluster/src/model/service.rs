@@ -202,6 +202,8 @@ pub struct UpdateStatus {
     pub since_version: u64,
     /// The update no longer waits for canary promotion.
     pub promoted: bool,
+    /// What `message` describes.
+    pub(crate) details: super::UpdateDetails,
 }
 
 /// A service.

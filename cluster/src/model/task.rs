@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::duration::SECOND_NS;
 
 use super::service::host_ports;
+use super::task_reason::TaskDetails;
 use super::{
     Annotations, ContainerSpec, ContainerStatus, Endpoint, LogDriver, Meta, Mount, NetworkId, NodeId, Placement,
     PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, TaskId, TaskReason, TaskState,
@@ -182,6 +183,8 @@ pub struct TaskStatus {
     /// The node's acknowledgement of `--single` (at most one running task per slot). The node echoes `Task::single_since` here once it is
     /// prepared to stop the task when its lease from the managers expires.
     pub single_since: u64,
+    /// It is here because [`Task`] is public and can get no field, whereas other crates cannot name this type.
+    pub(crate) details: TaskDetails,
 }
 
 /// One network of a task, with the address that it was given.
@@ -432,7 +435,7 @@ impl Task {
     /// waiting reasons. No text is copied, because this runs for every task report.
     pub(crate) fn assignment_fields(&self) -> impl PartialEq + '_ {
         let Self {
-            status: _,
+            status,
             meta: _,
             waits_for: _,
             waits_out: _,
@@ -460,8 +463,8 @@ impl Task {
             default_log_driver,
         } = self;
         (
-            (task_id, spec, spec_version, &annotations.name, service_annotations, networks, endpoint),
-            (assigned_resources, default_log_driver, self.labels_without_reasons()),
+            (task_id, spec, spec_version, annotations, service_annotations, networks, endpoint),
+            (assigned_resources, default_log_driver, &status.details.expected_data),
             (service_id, slot, node_id, preferred_node, made_at_version, job_iteration),
             (desired_state, restarts_ns, not_before_ns, waiting_since_ns, failures, single_since),
         )
@@ -509,6 +512,7 @@ impl TaskStatus {
             Some(next_status) => Self {
                 applied_at_ns: next_status.applied_at_ns,
                 running_at_ns: next_status.running_at_ns,
+                details: self.details.clone(),
                 ..reported_status.clone()
             },
             // A report with an unchanged state only updates details, so keep the time of the state change.
@@ -516,6 +520,7 @@ impl TaskStatus {
                 applied_at_ns: self.applied_at_ns,
                 running_at_ns: self.first_running_time_ns(reported_status.state, now_ns),
                 timestamp_ns: self.timestamp_ns,
+                details: self.details.clone(),
                 ..reported_status.clone()
             },
             None => return None,

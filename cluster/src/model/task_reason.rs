@@ -1,11 +1,9 @@
 //! Why a task waits or has failed. Code decides by these reasons; a task's texts are only for people.
-//!
-//! No field can be added to [`Task`], so the reason for each status text is stored in a task label, which every release stores and passes
-//! on. The label includes a checksum of the text. The label is ignored once the text changes, for example under a leader that runs 0.2.0.
 
-use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
+use std::collections::BTreeMap;
 
-use super::{NOT_ADJUSTED, Task, TaskState, TaskStatus};
+use super::{Task, TaskState, TaskStatus, views};
+use crate::api::DataExpectation;
 
 macro_rules! task_reasons {
     ($($(#[$doc:meta])* $variant:ident $name:literal,)*) => {
@@ -113,6 +111,16 @@ impl From<TaskReason> for TaskCause {
     }
 }
 
+/// The private state of a task.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct TaskDetails {
+    pub(super) error: Option<TaskCause>,
+    pub(super) waits_for: Option<TaskReason>,
+    pub(super) waits_out: Option<TaskReason>,
+    /// The data that each volume must hold, by volume name.
+    pub expected_data: BTreeMap<String, DataExpectation>,
+}
+
 /// What a node reports about a task.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct TaskReport {
@@ -129,26 +137,16 @@ impl From<TaskStatus> for TaskReport {
 
 /// The task's message fields that each have a `TaskReason`.
 #[derive(Clone, Copy)]
-enum Field {
+pub(super) enum Field {
     Error,
     WaitsFor,
     WaitsOut,
 }
 
 impl Field {
-    const ALL: [Self; 3] = [Self::Error, Self::WaitsFor, Self::WaitsOut];
+    pub(super) const ALL: [Self; 3] = [Self::Error, Self::WaitsFor, Self::WaitsOut];
 
-    /// Returns the key of the task label that stores the `TaskReason` for this error or wait message. The label's value is
-    /// `CHECKSUM:REASON:VOLUME`, where the checksum is that of the message text.
-    fn label(self) -> &'static str {
-        match self {
-            Self::Error => "skep.reason/err",
-            Self::WaitsFor => "skep.reason/for",
-            Self::WaitsOut => "skep.reason/out",
-        }
-    }
-
-    fn text(self, task: &Task) -> &str {
+    pub(super) fn text(self, task: &Task) -> &str {
         match self {
             Self::Error => &task.status.err,
             Self::WaitsFor => &task.waits_for,
@@ -204,22 +202,20 @@ impl Task {
     pub(crate) fn without_waits(mut self) -> Self {
         self.waits_for.clear();
         self.waits_out.clear();
-        self.remove_void_reasons();
+        (self.status.details.waits_for, self.status.details.waits_out) = (None, None);
         self
     }
 
     pub(crate) fn to_report(&self) -> TaskReport {
-        TaskReport { status: self.status.clone(), cause: self.error_cause() }
+        let status = TaskStatus { details: TaskDetails::default(), ..self.status.clone() };
+        TaskReport { status, cause: self.error_cause() }
     }
 
-    /// Replaces the status. If the report has no cause and the error is unchanged, the stored cause is kept.
+    /// Replaces the status, except for the private details. If the report has no cause and the error is unchanged, the stored cause is kept.
     pub(crate) fn set_status(&mut self, report: TaskReport) {
-        self.status = report.status;
-        self.store_cause(Field::Error, report.cause);
-    }
-
-    pub(super) fn labels_without_reasons(&self) -> Vec<(&String, &String)> {
-        self.annotations.labels.iter().filter(|(key, _)| Field::ALL.iter().all(|field| *key != field.label())).collect()
+        let cause = report.cause.or_else(|| self.error_cause().filter(|_| self.status.err == report.status.err));
+        self.status = TaskStatus { details: std::mem::take(&mut self.status.details), ..report.status };
+        self.store_cause(Field::Error, cause);
     }
 
     fn reason_for(&self, field: Field) -> Option<TaskReason> {
@@ -228,72 +224,33 @@ impl Task {
             // A task in the `New` or `Missed` state has only one possible cause of error, so no stored reason is needed.
             (Field::Error, TaskState::New) => Some(TaskReason::NoAddress),
             (Field::Error, TaskState::Missed) => Some(TaskReason::RunMissed),
-            _ => Some(self.stored_cause(field).map_or_else(|| classify_text_of_0_2_0(self, field), |it| it.reason)),
+            _ => Some(self.stored_cause(field).map_or_else(|| views::classify_text(self, field), |it| it.reason)),
         }
     }
 
-    fn stored_cause(&self, field: Field) -> Option<TaskCause> {
-        let (stored_checksum, reason_and_volume) = self.annotations.labels.get(field.label())?.split_once(':')?;
-        let (name, volume) = reason_and_volume.split_once(':')?;
-        (u32::from_str_radix(stored_checksum, 16) == Ok(checksum(field.text(self))))
-            .then(|| TaskCause { reason: TaskReason::from_name(name), volume: volume.to_owned() })
-    }
-
-    fn store_cause(&mut self, field: Field, cause: Option<TaskCause>) {
-        if let Some(TaskCause { reason, volume }) = cause.filter(|_| !field.text(self).is_empty()) {
-            let label_value = format!("{:x}:{}:{volume}", checksum(field.text(self)), reason.name());
-            self.annotations.labels.insert(field.label().to_owned(), label_value);
-        }
-        self.remove_void_reasons();
-    }
-
-    fn remove_void_reasons(&mut self) {
-        for field in Field::ALL {
-            if self.stored_cause(field).is_none() {
-                self.annotations.labels.remove(field.label());
-            }
+    pub(super) fn stored_cause(&self, field: Field) -> Option<TaskCause> {
+        match field {
+            _ if field.text(self).is_empty() => None,
+            Field::Error => self.status.details.error.clone(),
+            Field::WaitsFor => self.status.details.waits_for.map(Into::into),
+            Field::WaitsOut => self.status.details.waits_out.map(Into::into),
         }
     }
-}
 
-fn checksum(text: &str) -> u32 {
-    let mut crc = flate2::Crc::new();
-    crc.update(text.as_bytes());
-    crc.sum()
-}
-
-/// **The only function that decides by a task's error text.** It is for tasks whose node or leader ran 0.2.0 or earlier, and so
-/// stored no reason. Add no newer wording here.
-fn classify_text_of_0_2_0(task: &Task, field: Field) -> TaskReason {
-    let text = field.text(task);
-    let is_oom_killed = task.status.container.as_ref().is_some_and(|container| container.oom_killed);
-    match (field, task.state()) {
-        (Field::WaitsFor, _) => TaskReason::DependencyPending,
-        (Field::WaitsOut, _) => match text.strip_prefix("stays on its drained node: ") {
-            Some(rest) if rest.starts_with("the next task has no address") => TaskReason::NoAddress,
-            Some(rest) if rest.starts_with("its volumes are being copied") => TaskReason::VolumeOperation,
-            Some("another slot of the service is moving") => TaskReason::VolumeOperation,
-            Some(_) => TaskReason::DrainBlocked,
-            None if task.state() == TaskState::Running => TaskReason::UpdateDeferred,
-            None => TaskReason::PreviousTask,
-        },
-        (_, TaskState::Pending) if text.contains("no suitable node") => TaskReason::NoSuitableNode,
-        (_, TaskState::Pending) if text.ends_with("`skep volume ps`") => TaskReason::VolumeOperation,
-        (_, TaskState::Pending) if text.starts_with("waits until task") => TaskReason::PreviousTask,
-        _ if text.starts_with("not changed yet: its files: ") => TaskReason::FilesNotUpdated,
-        _ if text.starts_with(NOT_ADJUSTED) => TaskReason::SettingsNotUpdated,
-        _ if text.starts_with("task: unhealthy container") => TaskReason::Unhealthy,
-        _ if text.starts_with("its post_start hooks have not ended") => TaskReason::HookRunning,
-        _ if text.ends_with(MACHINE_WENT_DOWN) => TaskReason::MachineDown,
-        _ if text.ends_with(LEASE_EXPIRED) => TaskReason::LeaseExpired,
-        (_, TaskState::Failed) if is_oom_killed => TaskReason::OutOfMemory,
-        _ if text.starts_with("task: non-zero exit") => TaskReason::Exited,
-        _ => TaskReason::Unknown,
+    pub(super) fn store_cause(&mut self, field: Field, cause: Option<TaskCause>) {
+        let cause = cause.filter(|_| !field.text(self).is_empty());
+        match field {
+            Field::Error => self.status.details.error = cause,
+            Field::WaitsFor => self.status.details.waits_for = cause.map(|cause| cause.reason),
+            Field::WaitsOut => self.status.details.waits_out = cause.map(|cause| cause.reason),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_common::error::MACHINE_WENT_DOWN;
+
     use super::*;
 
     fn task(state: TaskState, err: &str) -> Task {
@@ -312,8 +269,10 @@ mod tests {
 
     #[test]
     fn task_reason_follows_error_message_when_stored_reason_label_is_stale() {
-        let mut task = task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost");
-        task.status.err = "no suitable node".into();
+        let mut view =
+            crate::api::Task::from(task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost"));
+        view.status.as_mut().unwrap().err = "no suitable node".into();
+        let mut task = Task::from(view);
         assert_eq!(task.reason(), Some(TaskReason::NoSuitableNode));
         task.status.err.clear();
         assert_eq!(task.reason(), None);

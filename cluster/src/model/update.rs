@@ -2,7 +2,10 @@
 
 use skep_common::duration::SECOND_NS;
 
-use super::{Node, NodeAvailability, Service, TaskSlot, UpdateFailureAction, UpdateOrder, UpdateState};
+use super::{
+    Node, NodeAvailability, Service, TaskSlot, UpdateDetails, UpdateFailureAction, UpdateOrder, UpdateState,
+    UpdateStatus,
+};
 
 /// Default period for which a new task is monitored for failure.
 pub const MONITOR_DEFAULT_NS: i64 = 5 * SECOND_NS;
@@ -65,7 +68,31 @@ impl Phase {
 /// The status message of an update in progress.
 pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
 
+impl UpdateStatus {
+    /// The status in a state that no failure or dependency has caused.
+    pub(crate) fn with_state(self, state: UpdateState, message: &str) -> Self {
+        Self { state, message: message.to_owned(), details: UpdateDetails::default(), ..self }
+    }
+
+    /// The status of an update or a rollback that replaces tasks.
+    pub(crate) fn in_progress(self, is_rollback: bool) -> Self {
+        match is_rollback {
+            true => self.with_state(UpdateState::RollbackStarted, "rollback in progress"),
+            false => self.with_state(UpdateState::Updating, UPDATE_IN_PROGRESS),
+        }
+    }
+}
+
 impl Service {
+    pub(crate) fn update_details(&self) -> Option<&UpdateDetails> {
+        self.update_status.as_ref().map(|status| &status.details)
+    }
+
+    /// Describes the `--after` condition for which the service's update waits, if it does.
+    pub(crate) fn dependency_wait(&self) -> Option<&str> {
+        self.update_details()?.dependency_wait.as_deref().filter(|_| self.phase().is_active())
+    }
+
     /// The phase of the service's update, as committed.
     pub fn phase(&self) -> Phase {
         let build_active_phase = |rollback| {

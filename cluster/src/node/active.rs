@@ -32,7 +32,6 @@ use super::task_group::TaskGroup;
 use super::{NodeConfig, NodeError};
 use crate::agent::{Agent, AgentConfig, HealthState};
 use crate::api::control_client::ControlClient;
-use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
 use crate::ca::ExternalCaClient;
 use crate::env::Clock;
@@ -40,6 +39,7 @@ use crate::error::{error_kind_of_status, format_error_chain};
 use crate::executor::ExecutorError;
 use crate::images::ImageExchange;
 use crate::model::{NodeAuthority, NodeRole};
+use crate::proto::dispatcher_client::DispatcherClient;
 use crate::raft::{RaftNode, SystemFiles};
 use crate::store::{Store, View};
 use crate::transport::{Caller, ConnectionKind, Managers, Peers, Tls};
@@ -260,7 +260,7 @@ impl ActiveNode {
             };
         }
         if info.error.is_empty() {
-            info.error = crate::model::Node::disk_error_message(&self.health.unready_reason(self.clock().instant()));
+            info.error = crate::model::Node::disk_error_message(&self.health.condition(self.clock().instant()).1);
         }
         if info.error.is_empty() {
             info.error = get_locked_string(&self.snapshot_error);

@@ -10,7 +10,6 @@ use skep_common::duration::{self, nanoseconds};
 
 use super::NodeError;
 use super::layout::{file_error, write_private_file};
-use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::ca;
 use crate::env::AgentEnv;
 use crate::model::subnet::subnets_overlap;
@@ -18,6 +17,7 @@ use crate::model::{
     Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
     Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat_period,
 };
+use crate::proto::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::raft::DiskKey;
 use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
 use crate::transport::Caller;

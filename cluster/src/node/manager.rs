@@ -22,7 +22,6 @@ use crate::api::alert_control_server::AlertControlServer;
 use crate::api::backup_control_server::BackupControlServer;
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
-use crate::api::dispatcher_server::DispatcherServer;
 use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
@@ -30,10 +29,8 @@ use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::release_control_server::ReleaseControlServer;
 use crate::api::route_keys_server::RouteKeysServer;
 use crate::api::route_settings_server::RouteSettingsServer;
-use crate::api::routes_server::RoutesServer;
 use crate::api::traefik_import_server::TraefikImportServer;
 use crate::api::volume_control_server::VolumeControlServer;
-use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
 use crate::certificates::KeyRotation;
 use crate::client::REQUEST_BYTES_MAX;
@@ -44,6 +41,9 @@ use crate::images::Broker;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
 use crate::problems::Monitor;
+use crate::proto::dispatcher_server::DispatcherServer;
+use crate::proto::routes_server::RoutesServer;
+use crate::proto::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::raft::{
     FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
 };
@@ -516,7 +516,7 @@ async fn prepare_leadership(
     Ok(raft.raise_schema_version().await?)
 }
 
-fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
+fn set_raft_id(action: &mut crate::proto::StoreAction, node_id: &str, raft_id: u64) {
     if let Some(store_action::Action::Create(created_object)) = &mut action.action
         && let Some(object::Object::Node(node)) = &mut created_object.object
         && node.id == node_id

@@ -8,7 +8,7 @@ use crate::model::{
     Dependency, DependencyCondition, Mode, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
     UpdateFailureAction, UpdateState, updated_in_place,
 };
-use crate::store::{View, WAITS_FOR_SERVICE};
+use crate::store::View;
 
 /// A sentinel for the `since_version` parameter: the `--after` condition may be met by tasks of any spec version of the required service,
 /// including outdated ones.
@@ -32,7 +32,7 @@ pub(crate) enum Condition {
 pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_version: u64) -> Condition {
     let (name, condition) = (&dependency.service, dependency.condition());
     let Some(service) = find_dependency(view, dependency) else {
-        return Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name}, which does not exist"));
+        return Condition::Waiting(format!("waits for service {name}, which does not exist"));
     };
     if is_rolled_back_since(service, since_version) {
         return Condition::Failed(rollback_cause(service));
@@ -46,7 +46,7 @@ pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_versi
     let ready_slot_ids = ready_slots(view, service, condition, only_new);
     if has_enough_slots(view, service, condition, &ready_slot_ids) {
         return match only_new && may_yet_roll_back(view, service, condition) {
-            true => Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to finish its update")),
+            true => Condition::Waiting(format!("waits for service {name} to finish its update")),
             false => Condition::Met,
         };
     }
@@ -64,7 +64,7 @@ pub(crate) fn check_dependency(view: &View, dependency: &Dependency, since_versi
         DependencyCondition::Healthy => "be healthy",
         DependencyCondition::Completed => "complete",
     };
-    Condition::Waiting(format!("{WAITS_FOR_SERVICE} {name} to {goal_verb}"))
+    Condition::Waiting(format!("waits for service {name} to {goal_verb}"))
 }
 
 /// The service that a dependency names, unless it is being removed.

@@ -7,15 +7,12 @@ use super::conditions::{
     ANY_VERSION, CANNOT_START, Condition, check_dependency, find_dependency, is_rolled_back_since, rollback_cause,
 };
 use super::{Context, update};
-use crate::api::StoreAction;
 use crate::model::{
-    Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateFailureAction,
-    UpdateState, UpdateStatus,
+    Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateDetails,
+    UpdateFailureAction, UpdateState, UpdateStatus,
 };
-use crate::store::{AdmissionState, View, WAITS_FOR_SERVICE};
-
-/// Text appended to the status message of an update that was paused by a failed `--after` dependency, if that dependency can still recover.
-const CONTINUES_LATER: &str = ". It continues when that service recovers, and `service rollback` cancels it";
+use crate::proto::StoreAction;
+use crate::store::{AdmissionState, View};
 
 /// Which of a service's tasks may start in this reconciliation pass, given its `--after` dependencies.
 #[derive(Debug, Default)]
@@ -95,7 +92,9 @@ impl StartOrder {
 /// user has scaled the service to zero (for example, for a migration) or has forced a scheduled job to run with the new spec.
 fn keeps_previous_spec(view: &View, service: &Service) -> bool {
     if service.spec.schedule.is_none() {
-        return service.has_waiting_status() || service.phase() == Phase::Paused || !is_scaled_to_zero(view, service);
+        return service.dependency_wait().is_some()
+            || service.phase() == Phase::Paused
+            || !is_scaled_to_zero(view, service);
     }
     let force_update_count = service.spec.task.force_update;
     let is_forced_update = service
@@ -198,7 +197,7 @@ fn inherited_failure<'a>(view: &'a View, dependency: &'a Service) -> Option<&'a 
 }
 
 fn continues_later(service: &Service) -> bool {
-    service.update_status.as_ref().is_some_and(|status| status.message.ends_with(CONTINUES_LATER))
+    service.update_details().is_some_and(|details| details.resumes_by_itself)
 }
 
 /// Returns the service's `UpdateStatus` if an update is unfinished. Otherwise returns a new status whose start time is now.
@@ -212,35 +211,30 @@ fn current_status(context: &Context<'_>, service: &Service) -> UpdateStatus {
 
 fn with_waiting_status(context: &Context<'_>, service: &Service, reason: &str) -> Service {
     let message = format!("{UPDATE_IN_PROGRESS}: {reason}");
-    let status = UpdateStatus { state: UpdateState::Updating, message, ..current_status(context, service) };
+    let details = UpdateDetails { dependency_wait: Some(reason.to_owned()), ..UpdateDetails::default() };
+    let status = UpdateStatus { state: UpdateState::Updating, message, details, ..current_status(context, service) };
     Service { update_status: Some(status), ..service.clone() }
 }
 
 /// Returns the service with its update rolled back or paused because an `--after` dependency failed. The update is paused even with
 /// `--update-failure-action continue`, because the new spec must not run without its dependency.
 fn with_failed_status(context: &Context<'_>, service: &Service, cause: &str) -> Service {
-    // Replace semicolons in the cause with commas. The update status message is later split at "; ", which starts the list of settings that
-    // a rollback could not restore.
-    let cause_clause = format!("because {}", cause.replace("; ", ", "));
     if service.spec.update.is_some_and(|config| config.failure_action == UpdateFailureAction::Rollback) {
-        return update::start_automatic_rollback(context, service.clone(), &cause_clause);
+        return update::start_automatic_rollback(context, service.clone(), &format!("because {cause}"), None);
     }
-    let remedy = match find_rolled_back_dependency(context.view, service) {
-        Some(_) => ". `service update` resumes it, and `service rollback` cancels it",
-        None => CONTINUES_LATER,
-    };
-    let message = format!("update paused {cause_clause}{remedy}");
-    let status = UpdateStatus { state: UpdateState::Paused, message, ..current_status(context, service) };
+    let resumes_by_itself = find_rolled_back_dependency(context.view, service).is_none();
+    let remedy =
+        if resumes_by_itself { "It continues when that service recovers" } else { "`service update` resumes it" };
+    let message = format!("update paused because {cause}. {remedy}, and `service rollback` cancels it");
+    let details = UpdateDetails { resumes_by_itself, ..UpdateDetails::default() };
+    let status = UpdateStatus { state: UpdateState::Paused, message, details, ..current_status(context, service) };
     Service { update_status: Some(status), ..service.clone() }
 }
 
 /// The service with its update resumed, if its status still shows the update as blocked by a dependency.
 fn without_dependency_status(service: &Service) -> Option<Service> {
-    let status = service.update_status.as_ref()?;
-    let (state, message) = match continues_later(service) {
-        true => (UpdateState::Updating, UPDATE_IN_PROGRESS),
-        false => (status.state, status.message.split_once(WAITS_FOR_SERVICE)?.0.trim_end_matches(": ")),
-    };
-    let status = UpdateStatus { state, message: message.to_owned(), ..status.clone() };
+    let is_blocked = continues_later(service) || service.dependency_wait().is_some();
+    let status =
+        service.update_status.as_ref().filter(|_| is_blocked)?.clone().in_progress(service.has_rollback_status());
     Some(Service { update_status: Some(status), ..service.clone() })
 }

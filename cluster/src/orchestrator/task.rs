@@ -1,11 +1,11 @@
 //! Creates tasks from a service's specification.
 
 use super::Context;
-use crate::api::StoreAction;
 use crate::model::{
     Annotations, Endpoint, EndpointSpec, NodeId, RoutePort, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus,
     ports_match,
 };
+use crate::proto::StoreAction;
 use crate::reconciler::IdSource;
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::create as store_create;

@@ -10,24 +10,12 @@ use skep_common::duration::{self, SECOND_NS};
 use super::Context;
 use super::slots::Slot;
 use crate::model::{
-    MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskSlot, TaskState,
-    UPDATE_IN_PROGRESS, UpdateConfig, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement,
-    updated_in_place,
+    MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskSlot, TaskState, UpdateConfig,
+    UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement, updated_in_place,
 };
 use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, ports_to_open};
 use crate::store::{ServiceGroup, View};
-
-/// The prefix of an automatic rollback's status message. The cause follows it.
-const ROLLED_BACK: &str = "update rolled back ";
-const ROLLBACK_COMPLETED: &str = "rollback completed";
-
-/// Whether a failed update, rather than a user, started this rollback. The only sign of that in the stored status is that its message names
-/// a cause.
-pub(crate) fn is_automatic_rollback(status: &UpdateStatus) -> bool {
-    let has_cause = status.message.strip_prefix(ROLLBACK_COMPLETED).is_some_and(|rest| rest.starts_with(", "));
-    has_cause || status.message.starts_with(ROLLED_BACK)
-}
 
 /// Returns the slots to replace now, or the service with its update moved to another phase.
 pub(crate) fn plan_rolling_update(
@@ -52,13 +40,12 @@ pub(crate) fn plan_rolling_update(
             // stored, replace those tasks as a continuation of that update or rollback.
             let was_rolled_back = service.update_state() == UpdateState::RollbackCompleted;
             let status = UpdateStatus {
-                state: if was_rolled_back { UpdateState::RollbackStarted } else { UpdateState::Updating },
                 started_at_ns: context.now_ns,
-                completed_at_ns: 0,
-                message: if was_rolled_back { "rollback in progress" } else { UPDATE_IN_PROGRESS }.into(),
                 since_version: service.spec_version,
                 promoted: service.update_status.as_ref().is_some_and(|last_status| last_status.promoted),
+                ..UpdateStatus::default()
             };
+            let status = status.in_progress(was_rolled_back);
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
         Phase::Idle => (BTreeSet::new(), mark_in_place_update_completed(context, service)),
@@ -94,7 +81,7 @@ fn mark_in_place_update_completed(reconcile_context: &Context<'_>, service: &Ser
         completed_at_ns: reconcile_context.now_ns,
         message: "update completed".into(),
         since_version: service.spec_version,
-        promoted: false,
+        ..UpdateStatus::default()
     };
     (is_in_place && all_tasks_updated).then(|| Service { update_status: Some(status), ..service.clone() })
 }
@@ -276,37 +263,42 @@ fn apply_failure_action(
         }
         _ => format!("due to failure or early termination of task {}", first_failed.id),
     };
-    // Replace semicolons in the task's error with commas. The update status message is later split at "; ", which starts the list of
-    // settings that a rollback could not restore.
     let reason = match first_failed.status.err.as_str() {
         "" => reason,
-        error => format!("{reason}: {}", error.replace("; ", ", ")),
+        error => format!("{reason}: {error}"),
     };
     // Roll back only if the most recent spec change required replacing tasks. Otherwise the failure comes from an earlier change, such as
     // one that a previously paused node is only now applying, and reverting the latest change would not fix it.
     let can_roll_back =
         service.previous_spec.as_ref().is_some_and(|previous| requires_replacement(previous, &service.spec));
+    let details = UpdateDetails { failed_task_id: Some(first_failed.id.to_string()), ..UpdateDetails::default() };
     match config.failure_action {
         UpdateFailureAction::Continue => return None,
         UpdateFailureAction::Rollback if !is_rollback && can_roll_back => {
-            service = start_automatic_rollback(context, service, &reason);
+            service = start_automatic_rollback(context, service, &reason, details.failed_task_id);
         }
         // A rollback that fails is never rolled back again.
         _ if is_rollback => {
             let message = format!("rollback paused {reason}");
             service.update_status =
-                Some(UpdateStatus { state: UpdateState::RollbackPaused, message, ..previous_status });
+                Some(UpdateStatus { state: UpdateState::RollbackPaused, message, details, ..previous_status });
         }
         _ => {
             let message = format!("update paused {reason}");
-            service.update_status = Some(UpdateStatus { state: UpdateState::Paused, message, ..previous_status });
+            service.update_status =
+                Some(UpdateStatus { state: UpdateState::Paused, message, details, ..previous_status });
         }
     }
     Some(service)
 }
 
 /// The service with its failed update being rolled back. `reason` continues the status message.
-pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Service, reason: &str) -> Service {
+pub(super) fn start_automatic_rollback(
+    context: &Context<'_>,
+    mut service: Service,
+    reason: &str,
+    failed_task_id: Option<String>,
+) -> Service {
     let previous_spec = service.previous_spec.take().unwrap_or_default();
     service.spec = previous_spec.clone();
     let dropped_note =
@@ -315,12 +307,13 @@ pub(super) fn start_automatic_rollback(context: &Context<'_>, mut service: Servi
     context.view.restrict_in_place_updates(&mut service.spec.task.container);
     service.previous_spec_version = 0;
     service.spec_version = context.view.version() + 1;
-    let message = format!("{ROLLED_BACK}{reason}{dropped_note}");
+    let cause = format!("{reason}{dropped_note}");
     service.update_status = Some(UpdateStatus {
         state: UpdateState::RollbackStarted,
         started_at_ns: context.now_ns,
         since_version: service.spec_version,
-        message,
+        message: format!("update rolled back {cause}"),
+        details: UpdateDetails { failed_task_id, rollback_cause: Some(cause), ..UpdateDetails::default() },
         ..UpdateStatus::default()
     });
     service
@@ -505,7 +498,7 @@ fn pause_after_canary_succeeds(
 fn with_awaiting_promotion_status(service: &Service, updated_count: usize, slot_count: usize) -> Option<Service> {
     let message = format!("{updated_count} of {slot_count} tasks updated: promote or abort");
     let previous_status = service.update_status.clone().unwrap_or_default();
-    let status = Some(UpdateStatus { state: UpdateState::Canary, message, ..previous_status });
+    let status = Some(previous_status.with_state(UpdateState::Canary, &message));
     (status != service.update_status).then(|| Service { update_status: status, ..service.clone() })
 }
 
@@ -525,25 +518,12 @@ fn finish_update(
         decision.schedule_wakeup(settled_at);
         return (BTreeSet::new(), None);
     }
-    let (state, message) = if is_rollback {
-        (UpdateState::RollbackCompleted, ROLLBACK_COMPLETED)
-    } else {
-        (UpdateState::Completed, "update completed")
-    };
     let previous_status = service.update_status.clone().unwrap_or_default();
-    // The part of the message that lists the settings that the rollback had to drop.
-    let dropped_note = previous_status
-        .message
-        .find("; ")
-        .filter(|_| is_rollback)
-        .and_then(|separator_index| previous_status.message.get(separator_index..));
-    let cause = previous_status
-        .message
-        .strip_prefix(ROLLED_BACK)
-        .filter(|_| is_rollback)
-        .and_then(|message_suffix| message_suffix.split("; ").next());
-    let cause = cause.map(|cause| format!(", {cause}")).unwrap_or_default();
-    let message = format!("{message}{cause}{}", dropped_note.unwrap_or_default());
+    let (state, message) = match (is_rollback, &previous_status.details.rollback_cause) {
+        (true, Some(cause)) => (UpdateState::RollbackCompleted, format!("rollback completed, {cause}")),
+        (true, None) => (UpdateState::RollbackCompleted, "rollback completed".to_owned()),
+        (false, _) => (UpdateState::Completed, "update completed".to_owned()),
+    };
     let status = UpdateStatus { state, completed_at_ns: context.now_ns, message, ..previous_status };
     (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
 }

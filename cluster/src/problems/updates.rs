@@ -5,7 +5,6 @@ use super::services::Subject;
 use super::{Context, Evaluation, Kind, Object};
 use crate::api::{ReleaseFailure, ReleaseState, ServiceOutcome};
 use crate::model::{TaskReason, UpdateState, UpdateStatus};
-use crate::orchestrator::update::is_automatic_rollback;
 use crate::releases::history::is_stack_removed;
 
 pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Evaluation) {
@@ -56,7 +55,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
 /// Whether the rollback was automatic, and no release of the service's stack has succeeded since.
 fn is_open_rollback(checked_service: &Subject<'_>, status: &UpdateStatus) -> bool {
     let releases = checked_service.context.view.releases_of(stack_of(checked_service.service));
-    is_automatic_rollback(status)
+    status.details.rollback_cause.is_some()
         && !releases.iter().any(|stack_release| {
             stack_release.state() == ReleaseState::Succeeded && stack_release.started_at_ns > status.started_at_ns
         })

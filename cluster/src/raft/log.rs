@@ -28,8 +28,8 @@ use super::files;
 use super::record::{LogEntry, Record};
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
-use crate::api::{LogPosition, StoreTransaction};
 use crate::env::spawn_with_result_channel;
+use crate::proto::{LogPosition, StoreTransaction};
 use crate::store::View;
 
 /// Maximum entry bytes per record, before encoding, when the log is rewritten.

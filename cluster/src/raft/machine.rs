@@ -17,8 +17,8 @@ use super::disk_full::DiskSpace;
 use super::files;
 use super::snapshot::{SnapshotFile, StoredSnapshot};
 use super::{Node, Outcome, RaftError, RaftId, TypeConfig};
-use crate::api::StoreTransaction;
 use crate::env::{Chance, SystemRng};
+use crate::proto::StoreTransaction;
 use crate::store::{ApplyError, View};
 
 type Failure = StorageError<RaftId>;
@@ -313,8 +313,8 @@ mod tests {
     use openraft::testing::{StoreBuilder, Suite};
 
     use super::*;
-    use crate::api::{StoreAction, store_action};
     use crate::env::AgentEnv;
+    use crate::proto::{StoreAction, store_action};
     use crate::raft::log::Log;
     use crate::raft::types::Transaction;
     use crate::raft::{DiskKey, SystemFiles};

@@ -15,11 +15,11 @@ use super::types::{Node, RaftId, TypeConfig};
 use crate::api::ca_client::CaClient;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembership;
-use crate::api::{
+use crate::model::{self, ManagerStatus, NodeRole};
+use crate::proto::{
     GetRootCaRequest, JoinRaftRequest, JoinRaftResponse, LeaveRaftRequest, LeaveRaftResponse, PositionRequest,
     PositionResponse, RaftMember, ReachRequest, ReachResponse, StoreAction, TakeOverRequest, TakeOverResponse,
 };
-use crate::model::{self, ManagerStatus, NodeRole};
 use crate::store::{LEVEL, ProposeError, Store, update};
 use crate::transport::Caller;
 

@@ -10,9 +10,9 @@ use skep_routes::{Resolved, route_name};
 
 use super::Validator;
 use super::pass::Pass;
-use crate::api::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
 use crate::error::Error;
 use crate::model::{NetworkAttachmentSpec, Service, ServiceSpec, UpdateState};
+use crate::proto::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
 use crate::store::releases::STANDBY_PREFIX;
 use crate::store::{View, remove_record};
 

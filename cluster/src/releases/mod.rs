@@ -30,9 +30,9 @@ pub(crate) use self::monitor::Monitor;
 pub(crate) use self::needs::check_not_needed;
 pub(crate) use self::pass::advance;
 pub(crate) use self::start::{ServiceChange, Start, step_error};
-use crate::api::{ReleaseBlob, StoreAction};
 use crate::error::Error;
 use crate::model::{Service, ServiceSpec};
+use crate::proto::{ReleaseBlob, StoreAction};
 use crate::store::{AdmissionState, View};
 
 /// Gives a stack deploy access to the control API's validation, so that its changes to services, secrets and configs are checked like

@@ -14,15 +14,16 @@ use crate::api::{
 };
 use crate::env::Clock;
 use crate::logs::LogBroker;
-use crate::model::{LOOPBACK_ONLY, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd};
+use crate::model::{
+    LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd, views,
+};
+use crate::proto::RefusedPort;
 use crate::routes::serving_port;
-use crate::store::View;
+use crate::store::{DETAILS_SINCE, View};
 
 /// The schema level from which a node's probe result is conclusive. Earlier nodes try only the loopback address, so a refused connection
 /// there proves nothing.
 const PROXY_ADDRESS_SINCE: u32 = 3;
-/// The suffix of a node's error message for `ECONNREFUSED`.
-const CONNECTION_REFUSED: &str = "(os error 111)";
 /// The time for one probe of all tasks at one port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// A refused connection is final only after this many more probes, because a server may close its port while it reloads.
@@ -117,7 +118,7 @@ pub(crate) async fn probe_routes(
     let port_probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
     let probe_results = join_all(port_probes).await;
     let detail = check.detail.get_or_insert_default();
-    // `route ls` splits this text at "; ", and matches each part to a route by " port N ".
+    // Before 0.3.0, `route ls` splits this text at "; ", and matches each part to a route by " port N ".
     detail.cause =
         probe_results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
     if probe_results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
@@ -143,14 +144,46 @@ pub(crate) async fn probe_ports(
     ports.into_iter().zip(join_all(port_probes).await).collect()
 }
 
+/// Answers the request `ListRefusedPorts`.
+pub(crate) async fn refused_ports(
+    broker: &LogBroker,
+    clock: &dyn Clock,
+    view: &View,
+    ids: &[String],
+) -> Vec<RefusedPort> {
+    let mut probes = Vec::new();
+    for service in ids.iter().filter_map(|id| view.services().get(id.as_str())) {
+        let outcome = verdict::check_service(view, service, u64::MAX, clock.now_ns()).check.outcome();
+        if outcome == ServiceOutcome::Converged && needs_probe(view, service) {
+            probes.push(async move {
+                let results = probe_ports(broker, clock, view, service).await;
+                Vec::from_iter(results.into_iter().filter_map(|(port, result)| {
+                    Some(RefusedPort {
+                        service_id: service.id.to_string(),
+                        port,
+                        error: describe_refusal(&result, port)?,
+                    })
+                }))
+            });
+        }
+    }
+    stream::iter(probes).buffered(PARALLELISM).concat().await
+}
+
 fn describe_outcome(result: &ProbeOutcome, RoutePort { route, port, .. }: &RoutePort) -> Option<String> {
+    match result {
+        ProbeOutcome::Unknown(reason) => Some(format!("cannot check port {port} of route {route}: {reason}")),
+        _ => Some(format!("route {route}: {}", describe_refusal(result, *port)?)),
+    }
+}
+
+fn describe_refusal(result: &ProbeOutcome, port: u32) -> Option<String> {
     let remedy = match result {
-        ProbeOutcome::Accepted => return None,
-        ProbeOutcome::Unknown(reason) => return Some(format!("cannot check port {port} of route {route}: {reason}")),
+        ProbeOutcome::Accepted | ProbeOutcome::Unknown(_) => return None,
         ProbeOutcome::LoopbackOnly => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
         ProbeOutcome::Refused => "check the port, or add a health check if the server starts slowly".to_owned(),
     };
-    Some(format!("route {route}: connection refused on port {port} by every task: {remedy}"))
+    Some(format!("connection refused on port {port} by every task: {remedy}"))
 }
 
 struct Prober<'a> {
@@ -214,7 +247,10 @@ fn interpret_reply(first_reply: Option<Part>, node: &str, schema_level: u32) -> 
             ProbeOutcome::LoopbackOnly
         }
         Some(Part::Opened(_)) => ProbeOutcome::Accepted,
-        Some(Part::Failed(failure)) if !failure.message.ends_with(CONNECTION_REFUSED) => {
+        Some(Part::Failed(failure)) if failure.exit_code == PORT_REFUSED => ProbeOutcome::Refused,
+        Some(Part::Failed(failure))
+            if schema_level >= DETAILS_SINCE || !views::is_connection_refused(&failure.message) =>
+        {
             ProbeOutcome::Unknown(failure.message)
         }
         Some(Part::Failed(_)) if schema_level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
@@ -237,7 +273,9 @@ mod tests {
             Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))
         };
         assert_eq!(interpret_reply(failure(111), "a", 3), ProbeOutcome::Refused);
-        for (reply, level) in [(failure(111), 2), (failure(110), 3), (None, 3)] {
+        let typed = TunnelFailed { message: "reworded".into(), exit_code: PORT_REFUSED };
+        assert_eq!(interpret_reply(Some(Part::Failed(typed)), "a", DETAILS_SINCE), ProbeOutcome::Refused);
+        for (reply, level) in [(failure(111), 2), (failure(111), DETAILS_SINCE), (failure(110), 3), (None, 3)] {
             assert!(matches!(interpret_reply(reply, "a", level), ProbeOutcome::Unknown(_)));
         }
     }

@@ -95,7 +95,7 @@ struct Finding<'a> {
     outcome: ServiceOutcome,
     kind: ReleaseFailureKind,
     cause: String,
-    /// The task whose log shows why the service has not converged.
+    /// The task whose log shows why the service has not converged, or why it was rolled back.
     task: Option<&'a Task>,
 }
 
@@ -144,6 +144,10 @@ impl<'a> Judge<'a> {
         self.service.update_status.as_ref().map_or("", |status| &status.message)
     }
 
+    fn task_that_ended_update(&self) -> Option<&'a Task> {
+        self.view.tasks().get(self.service.update_details()?.failed_task_id.as_deref()?).map(|task| &**task)
+    }
+
     fn judge_service(&mut self, applied_version: u64) -> Finding<'a> {
         let service = self.service;
         if service.spec.schedule.is_some() || self.view.is_job_run_skipped(service) {
@@ -156,9 +160,7 @@ impl<'a> Judge<'a> {
         if service.spec.mode.is_job() {
             return self.judge_job();
         }
-        let message = self.update_message();
-        // The status has no field for the task that ended the update, but its message names it.
-        let failed_task = self.all_tasks().find(|task| message.split([' ', ':', ';']).any(|word| task.id == *word));
+        let (message, failed_task) = (self.update_message(), self.task_that_ended_update());
         let is_rolled_back = service.update_start_spec_version() > applied_version;
         match service.update_state() {
             UpdateState::Paused => {
@@ -208,7 +210,7 @@ impl<'a> Judge<'a> {
         }
         match self.tasks.final_failure() {
             Some((cause, task)) => Finding::failed(ReleaseFailureKind::TasksFailed, cause, task),
-            None => Finding::converged(),
+            None => Finding { task: self.task_that_ended_update(), ..Finding::converged() },
         }
     }
 
@@ -262,11 +264,11 @@ impl<'a> Judge<'a> {
 
     /// Evaluates a service whose up-to-date tasks have all settled, but which has fewer such tasks than it needs.
     fn judge_missing_tasks(&self) -> Finding<'a> {
-        let (service, message) = (self.service, self.update_message());
+        let service = self.service;
         let is_updating = service.phase().is_active();
         let is_global = matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
-        let (service_outcome, cause) = match message.find("waits for ").and_then(|start| message.get(start..)) {
-            Some(reason) if is_updating => (ServiceOutcome::WaitingForDependency, reason),
+        let (service_outcome, cause) = match service.dependency_wait() {
+            Some(reason) => (ServiceOutcome::WaitingForDependency, reason),
             _ if !service.allocation_error.is_empty() => (ServiceOutcome::Stalled, service.allocation_error.as_str()),
             _ if is_global && self.eligible_node_slots().is_empty() => {
                 (ServiceOutcome::Stalled, "no active node meets its constraints: see `skep node ls`")

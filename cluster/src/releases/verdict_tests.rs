@@ -53,7 +53,7 @@ fn crash_after(world: &mut World, seconds: i64) {
     let failed: Vec<_> = due.filter_map(|task| task.with_later_state(TaskState::Failed, "failed", now_ns)).collect();
     for mut task in failed {
         task.status.applied_at_ns = now_ns;
-        world.commit(vec![update(task)]);
+        world.apply(vec![update(task)]);
     }
 }
 

@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::data_guard;
 use crate::model::{NodeId, Service, ServiceId, Task, TaskReason, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, View, update};
@@ -371,7 +370,7 @@ fn build_ranking_preferences(
 fn assign_task(view: &View, task: &Task, info: &NodeInfo, now_ns: i64) -> Option<Task> {
     let volume_expectations = view.task_expectations(task, &info.node);
     let mut task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
-    data_guard::attach_expectations(&mut task, &volume_expectations);
+    task.status.details.expected_data = volume_expectations;
     let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
     let volume_warning = volumes::data_warning(view, &task, info);
     Some(Task {
@@ -400,8 +399,8 @@ fn set_pending_reason(task: &Task, reason: TaskReason, text: &str, now_ns: i64, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::StoreTransaction;
     use crate::model::{Node, NodeState, NodeStatus, TaskStatus};
+    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     /// The node chosen for a task, when the first of three nodes already has another task.

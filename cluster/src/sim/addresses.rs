@@ -14,7 +14,7 @@ fn add_tiny(world: &mut World, name: &str, subnet: &str) {
     world.add_network(name, false);
     let mut network = Network::clone(&world.view.networks()[name]);
     network.spec.ipam = vec![IpamConfig { subnet: subnet.into(), ..IpamConfig::default() }];
-    world.commit(vec![update(network)]);
+    world.apply(vec![update(network)]);
     world.tick();
 }
 
@@ -58,7 +58,7 @@ fn allocator_does_not_reuse_vip_of_service_whose_new_network_has_no_free_ip() {
     let mut moved = crate::model::Service::clone(&world.view.services()["s"]);
     moved.spec = on_network(replicated(0, "x"), "b");
     moved.spec_version = world.view.version() + 1;
-    world.commit(vec![update(moved)]);
+    world.apply(vec![update(moved)]);
     world.add_service("other", on_network(replicated(1, "x"), "a")).unwrap();
     // The simulation panics if an address is allocated twice.
     for _ in 0..6 {
@@ -104,7 +104,7 @@ fn publishing_a_port_fails_while_the_ingress_network_is_being_removed() {
     world.ticks(6);
     world.remove_service("old").unwrap();
     let deleting = Network { pending_delete: true, ..Network::clone(&world.view.networks()["ingress"]) };
-    world.commit(vec![update(deleting)]);
+    world.apply(vec![update(deleting)]);
     let refused = world.add_service("s", published(replicated(1, "x"), 8081)).unwrap_err();
     assert!(refused.message().contains("there is no ingress network"), "{refused}");
 }
@@ -114,7 +114,7 @@ fn ip_freed_by_task_restart_is_not_assigned_to_another_services_pending_task() {
     let mut world = World::new(1, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     add_tiny(&mut world, "tiny", "10.9.0.0/29");
     for (name, replicas) in [("db", 1), ("greedy", 5)] {
         world.add_service(name, on_network(replicated(replicas, "x"), "tiny")).unwrap();
@@ -123,13 +123,13 @@ fn ip_freed_by_task_restart_is_not_assigned_to_another_services_pending_task() {
     world.update_service("db", |spec| spec.task.force_update += 1).unwrap();
     world.ticks(20);
     let failed = world.up("db")[0].with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
-    world.commit(vec![update(failed)]);
+    world.apply(vec![update(failed)]);
     let early = Allocator::default().decide(&world.view, world.now_ns(), &mut String::new);
     assert!(early.changes.is_empty(), "before the orchestrator has made the next task: {:?}", early.changes);
     // The reaper may run before the allocator.
     for reconciler in [&mut Orchestrator::default() as &mut dyn Reconciler, &mut Reaper::default()] {
         let decision = reconciler.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
-        decision.changes.into_iter().for_each(|unit| world.commit(unit));
+        decision.changes.into_iter().for_each(|unit| world.apply(unit));
     }
     world.ticks(20);
     assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 1]);
@@ -166,12 +166,12 @@ fn failed_tasks_restart_even_if_subnet_has_no_free_ip_for_a_new_node() {
         let failed =
             failing.map(|task| update(task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap()));
         let failed = failed.collect();
-        world.commit(failed);
+        world.apply(failed);
         // The scheduler may run last. The node's load balancer is released with its last task.
         for _ in 0..3 {
             for reconciler in [&mut Allocator::default() as &mut dyn Reconciler, &mut Orchestrator::default()] {
                 let decision = reconciler.decide(&world.view, world.now_ns(), &mut || world.rng.id());
-                decision.changes.into_iter().for_each(|unit| world.commit(unit));
+                decision.changes.into_iter().for_each(|unit| world.apply(unit));
             }
         }
         world.ticks(20);
@@ -216,7 +216,7 @@ fn failing_task_moves_to_another_node_on_a_full_subnet() {
     world.machines["node0"].set_fate("x", Fate::FailsToStart);
     let task = world.up("s").into_iter().find(|task| task.node_id == *"node0").unwrap();
     let failed = task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
-    world.commit(vec![update(failed)]);
+    world.apply(vec![update(failed)]);
     world.ticks(200);
     assert_eq!(world.up("s").iter().filter(|task| task.node_id == *"node1").count(), 6);
 }

@@ -92,7 +92,7 @@ fn service_keeps_running_old_image_while_its_dependency_job_is_unfinished_or_fai
         // A move or a restore of volumes replaces tasks in this way.
         let (service, task) = (&world.view.services()["app"], world.up("app")[0]);
         let unit = crate::orchestrator::replace_task(&world.view, service, task, world.now_ns(), &mut || "x".into());
-        world.commit(unit);
+        world.apply(unit);
         assert_runs_only(world, "v1", 3);
         world.roll_back_service("app").unwrap();
         crash(world, "app");
@@ -251,7 +251,7 @@ fn skipping_a_running_job_stops_its_tasks_and_lets_dependent_services_start() {
         world.ticks(8);
         let mut service = Service::clone(&world.view.services()["migrate"]);
         let record = world.view.skip_job_run(&mut service, world.now_ns()).unwrap();
-        world.commit(vec![record, update(service)]);
+        world.apply(vec![record, update(service)]);
         world.add_node("node2");
         world.add_service("app", after(replicated(1, "v1"), "migrate", Completed)).unwrap();
         assert_runs_only(world, "v1", 1);
@@ -281,7 +281,7 @@ fn replica_held_for_dependency_by_old_version_manager_restarts_with_pre_update_s
         waits_for: "waits for service migrate to complete".into(),
         ..Task::default()
     };
-    world.commit(vec![update(service), update(Task { desired_state: TaskState::Shutdown, ..old }), create(held)]);
+    world.apply(vec![update(service), update(Task { desired_state: TaskState::Shutdown, ..old }), create(held)]);
     assert_runs_only(world, "v1", 1);
 }
 

@@ -14,12 +14,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::*;
+use crate::api;
 use crate::api::alert_control_server::AlertControl;
 use crate::api::control_server::Control;
-use crate::api::{
-    self, Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest, CreateBlobRequest,
-    NodeHealth, StoreAction,
-};
 use crate::control::ControlService;
 use crate::env::{AgentEnv, Clock, ManualClock};
 use crate::executor::{WebhookRequest, WebhookResponse, WebhookSender};
@@ -27,6 +24,10 @@ use crate::logs::LogBroker;
 use crate::model::{Mode, NodeAvailability, ServiceSpec};
 use crate::node_reports::NodeReports;
 use crate::problems::Monitor;
+use crate::proto::{
+    Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest, CreateBlobRequest,
+    NodeHealth, StoreAction,
+};
 use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View};
 use crate::timing::Timing;
 

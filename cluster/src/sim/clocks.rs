@@ -73,7 +73,7 @@ fn replacement_waits_only_a_minute_for_an_old_task_that_does_not_stop() {
     world.cut_off.insert(old.node_id.to_string());
     let mut paused = crate::model::Node::clone(&world.view.nodes()[&old.node_id]);
     paused.spec.availability = crate::model::NodeAvailability::Pause;
-    world.commit(vec![crate::store::update(paused)]);
+    world.apply(vec![crate::store::update(paused)]);
     world.update_service("s", image("v2")).unwrap();
     world.ticks(3);
     world.set_clock_back(CLOCK_STEP_BACK);

@@ -158,7 +158,7 @@ fn node_reboot_neither_uses_nor_resets_restart_attempts() {
         let mut task = Task::clone(world.up("s")[0]);
         task.status.state = TaskState::Failed;
         task.status.err = format!("task: non-zero exit (137): {error}");
-        world.commit(vec![crate::store::update(task)]);
+        world.apply(vec![crate::store::update(task)]);
         world.ticks(10);
         assert_eq!(world.up("s").len(), up, "{error}");
     }

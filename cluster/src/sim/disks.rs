@@ -85,7 +85,7 @@ impl World {
     /// A swarm of the current schema level whose nodes have volumes.
     pub(super) fn with_disks(nodes: usize, seed: u64) -> Self {
         let mut world = Self::new(nodes, seed);
-        world.commit(vec![update(Cluster { level: LEVEL, ..Cluster::clone(world.view.cluster().unwrap()) })]);
+        world.apply(vec![update(Cluster { level: LEVEL, ..Cluster::clone(world.view.cluster().unwrap()) })]);
         world.disks = Some(Disks::default());
         world
     }
@@ -103,7 +103,7 @@ impl World {
             actions.extend(disks.planner.finish(&self.view, &probe, result.as_ref()).concat());
         }
         if !actions.is_empty() {
-            self.commit(actions);
+            self.apply(actions);
         }
         self.disks = Some(disks);
     }

@@ -31,7 +31,7 @@ fn tasks_of_a_removed_node_are_orphaned_and_replaced() {
     world.add_service("s", replicated(4, "x")).unwrap();
     world.ticks(6);
     world.cut_off.insert("node0".into());
-    world.commit(vec![remove(ObjectKind::Node, "node0")]);
+    world.apply(vec![remove(ObjectKind::Node, "node0")]);
     world.ticks(8);
     assert_eq!(world.up("s").iter().filter(|t| t.node_id == "node1").count(), 4);
     let rest = world.view.tasks().values().filter(|t| t.node_id == "node0");
@@ -57,7 +57,7 @@ fn node_that_never_registered_is_removed_after_a_day() {
     let mut world = World::new(1, 0);
     let spec = NodeSpec { availability: NodeAvailability::Active, ..NodeSpec::default() };
     let unseen = |id: &str| create(Node { id: id.into(), spec: spec.clone(), ..Node::default() });
-    world.commit(vec![unseen("interrupted"), unseen("late")]);
+    world.apply(vec![unseen("interrupted"), unseen("late")]);
     world.ticks(3);
     assert_eq!(world.view.nodes().len(), 3);
     world.change_node("late", |node| node.description = Some(NodeDescription::default()));
@@ -147,7 +147,7 @@ proptest! {
                 }
                 1 if known && world.view.nodes().len() > 1 => {
                     world.cut_off.insert(node.clone());
-                    world.commit(vec![remove(ObjectKind::Node, &node)]);
+                    world.apply(vec![remove(ObjectKind::Node, &node)]);
                 }
                 2 if known && !world.cut_off.contains(&node) => world.cut(&node),
                 3 if known => world.heal(&node),

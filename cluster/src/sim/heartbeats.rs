@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
 
 use super::managers::VirtualClock;
-use crate::api::dispatcher_server::Dispatcher as Service;
-use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::dispatcher::Dispatcher;
 use crate::env::{AgentEnv, Clock, SystemRng};
 use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
+use crate::proto::dispatcher_server::Dispatcher as Service;
+use crate::proto::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update};
 use crate::timing::Timing;
 use crate::transport::Caller;

@@ -103,7 +103,7 @@ fn job_reschedules_lost_tasks_but_not_completed_ones() {
     world.machines["node0"].with(&lost.id, |container| container.running = false);
     let now = world.now_ns();
     let reported = world.view.tasks()[&lost.id].with_later_state(TaskState::Complete, "finished", now).unwrap();
-    world.commit(vec![update(reported)]);
+    world.apply(vec![update(reported)]);
     world.heal("node0");
     world.ticks(6);
     assert_eq!(world.running().len(), 1);

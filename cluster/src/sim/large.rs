@@ -101,7 +101,7 @@ impl Large {
             let rng = world.rng.clone();
             let decision = reconciler.decide(&world.view, world.now_ns(), &mut || rng.id());
             for TransactionBatch { actions, .. } in batch_into_transactions(decision.changes, TRANSACTION_ACTIONS_MAX) {
-                world.commit(actions);
+                world.apply(actions);
             }
         }
         world.reconcilers = reconcilers;

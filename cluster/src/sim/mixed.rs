@@ -7,9 +7,12 @@ use prost::Message as _;
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage, Value};
 
 use super::*;
-use crate::api::StoreTransaction;
-use crate::model::{Mode, NodeAvailability, Service, ServiceSpec, Task};
-use crate::store::create;
+use crate::model::{
+    Dependency, DependencyCondition, Mode, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, TaskReason,
+    TaskState, UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateStatus,
+};
+use crate::proto::{Object, StoreTransaction, object};
+use crate::store::{DETAILS_SINCE, LEVEL, create};
 
 /// The parts of a message that its reader does not know.
 fn unknown(message: &DynamicMessage) -> Vec<String> {
@@ -29,9 +32,9 @@ fn unknown_to_the_first(world: &World) -> Vec<String> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/first/wire");
     let compiled = protox::compile(["node.proto"], [directory]).unwrap();
     let pool = DescriptorPool::from_file_descriptor_set(compiled).unwrap();
-    let services = world.view.services().values().map(|service| create(Service::clone(service)));
-    let tasks = world.view.tasks().values().map(|task| create(Task::clone(task)));
-    let actions = services.chain(tasks).collect();
+    let is_service_or_task =
+        |it: &Object| matches!(it.object, Some(object::Object::Service(_) | object::Object::Task(_)));
+    let actions = world.view.to_snapshot().objects.into_iter().filter(is_service_or_task).map(create).collect();
     let written = StoreTransaction { actions, ..StoreTransaction::default() }.encode_to_vec();
     let transaction = pool.get_message_by_name("skep.v1.StoreTransaction").unwrap();
     unknown(&DynamicMessage::decode(transaction, written.as_slice()).unwrap())
@@ -65,4 +68,72 @@ fn swarm_works_with_manager_of_first_release() {
     newer.task.single = true;
     let refused = world.add_service("newer", newer).unwrap_err();
     assert!(refused.message().contains("has to wait until every manager runs a release"), "{refused}");
+}
+
+/// Ticks, and returns the details that the update of `web` has had. Each must also be readable from the public view.
+fn update_details_seen(world: &mut World) -> Vec<UpdateDetails> {
+    let mut seen = Vec::new();
+    for _ in 0..60 {
+        world.tick();
+        if let Some(status) = world.view.services()["web"].update_status.clone() {
+            assert_eq!(UpdateStatus::from(crate::api::UpdateStatus::from(status.clone())), status);
+            seen.push(status.details);
+        }
+    }
+    seen
+}
+
+fn running_web(level: u32, failure_action: UpdateFailureAction) -> World {
+    let mut world = World::at_level(1, 0, level);
+    world.set_fate("bad", Fate::Fails);
+    let update = Some(UpdateConfig { failure_action, ..UpdateConfig::default() });
+    world.add_service("web", ServiceSpec { update, ..replicated(1, "x") }).unwrap();
+    world.ticks(8);
+    world
+}
+
+#[test]
+fn managers_that_know_no_details_read_them_from_the_update_message() {
+    for action in [UpdateFailureAction::Pause, UpdateFailureAction::Rollback] {
+        let rolls_back = action == UpdateFailureAction::Rollback;
+        let world = &mut running_web(LEVEL, action);
+        world.update_service("web", image("bad")).unwrap();
+        let last = update_details_seen(world).pop().unwrap();
+        assert_eq!((last.failed_task_id.is_some(), last.rollback_cause.is_some()), (true, rolls_back));
+
+        let world = &mut running_web(LEVEL, action);
+        world.set_fate("db", Fate::NeverReady);
+        let mut db = replicated(1, "db");
+        db.task.restart = Some(RestartPolicy { condition: RestartCondition::None, ..RestartPolicy::default() });
+        world.add_service("db", db).unwrap();
+        let after = vec![Dependency { service: "db".into(), condition: DependencyCondition::Healthy.into() }];
+        world
+            .update_service("web", |spec| (spec.after, spec.task.container.image) = (after.clone(), "y".into()))
+            .unwrap();
+        assert!(update_details_seen(world).pop().unwrap().dependency_wait.is_some());
+        fail_task(world, "db", "no space; giving up");
+        let last = update_details_seen(world).pop().unwrap();
+        assert_eq!((last.resumes_by_itself, last.rollback_cause.is_some()), (!rolls_back, rolls_back));
+    }
+}
+
+fn fail_task(world: &mut World, image: &str, error: &str) {
+    let task = world.view.tasks().values().find(|task| task.spec.container.image == image).unwrap();
+    let failed = task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
+    world.apply(vec![crate::store::update(failed.with_error(TaskReason::Unhealthy, error))]);
+}
+
+#[test]
+fn output_of_a_failed_health_check_does_not_steer_the_update() {
+    for level in [DETAILS_SINCE - 1, LEVEL] {
+        let world = &mut running_web(level, UpdateFailureAction::Pause);
+        world.set_fate("y", Fate::NeverReady);
+        world.update_service("web", image("y")).unwrap();
+        world.ticks(8);
+        let output = "the app waits for service db; retrying";
+        fail_task(world, "y", output);
+        world.ticks(8);
+        let message = &world.view.services()["web"].update_status.as_ref().unwrap().message;
+        assert!(message.starts_with("update paused") && message.ends_with(output), "{message}");
+    }
 }

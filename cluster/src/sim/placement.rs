@@ -183,7 +183,7 @@ fn standalone_container_gets_requested_address_or_allocation_error() {
             ..Attachment::default()
         })
     };
-    world.commit(vec![
+    world.apply(vec![
         attachment("a", "10.0.0.77"),
         attachment("b", ""),
         attachment("c", "10.0.0.77"),
@@ -274,7 +274,7 @@ fn binpack_strategy_fills_nodes_in_sequence() {
     let mut world = World::new(3, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.add_service("big", reserving(replicated(6, "x"), 2 << 30)).unwrap();
     world.add_service("unknown", replicated(3, "x")).unwrap();
     world.ticks(5);
@@ -461,7 +461,7 @@ fn rebalance_consolidates_tasks_under_binpack() {
     assert_eq!(on(&world, "s").len(), 3);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.rebalance("s", 1).unwrap();
     world.ticks(20);
     assert!(on(&world, "s").into_values().eq([3]), "{:?}", on(&world, "s"));
@@ -486,7 +486,7 @@ fn rebalance_stops_after_moved_task_dies() {
     world.ticks(3);
     let mut moved = world.up("s").into_iter().find(|task| task.node_id == "node1").unwrap().clone();
     moved = moved.with_later_state(TaskState::Failed, "exit 1", world.now_ns()).unwrap();
-    world.commit(vec![update(moved)]);
+    world.apply(vec![update(moved)]);
     world.ticks(30);
     assert_eq!((is_rebalanced(&world, "s"), on(&world, "s")["node0"]), (Some(1), 5));
     world.rebalance("s", 1).unwrap();
@@ -530,7 +530,7 @@ fn anti_affinity_blocks_scheduling_on_node_until_conflicting_task_has_left_it() 
     world.add_node("node1");
     world.set_fate("x", Fate::NeverReady);
     let leaving = Task { preferred_node: "node1".into(), ..world.up("s")[0].clone() };
-    world.commit(vec![update(leaving)]);
+    world.apply(vec![update(leaving)]);
     world.ticks(10);
     assert!(world.up("other").is_empty());
 }
@@ -558,7 +558,7 @@ fn scale_down_frees_nodes_under_binpack() {
     let mut world = World::new(3, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.set_placement_strategy(PlacementStrategy::Binpack);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.add_service("s", reserving(replicated(9, "x"), 2 << 30)).unwrap();
     world.ticks(6);
     world.update_service("s", scale(3)).unwrap();
@@ -603,13 +603,13 @@ fn pending_task_does_not_take_capacity_of_crashed_task() {
             world.ticks(6);
         }
         let failed = world.up("db")[0].with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
-        world.commit(vec![update(failed)]);
+        world.apply(vec![update(failed)]);
         // The scheduler may run before the orchestrator and the allocator.
         let reconcilers: [&mut dyn Reconciler; 3] =
             [&mut Scheduler::default(), &mut Orchestrator::default(), &mut Scheduler::default()];
         for reconciler in reconcilers {
             let decision = reconciler.decide(&world.view, world.now_ns(), &mut || "successor".to_owned());
-            decision.changes.into_iter().for_each(|unit| world.commit(unit));
+            decision.changes.into_iter().for_each(|unit| world.apply(unit));
         }
         world.ticks(20);
         assert_eq!([world.up("db").len(), world.up("greedy").len()], [1, 0]);

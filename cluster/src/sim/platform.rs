@@ -19,7 +19,7 @@ fn one_by_one(spec: ServiceSpec) -> ServiceSpec {
 fn end(world: &mut World, state: TaskState, error: &str) {
     let mut task = Task::clone(world.up("s")[0]);
     (task.status.state, task.status.err) = (state, error.to_owned());
-    world.commit(vec![crate::store::update(task)]);
+    world.apply(vec![crate::store::update(task)]);
 }
 
 #[test]

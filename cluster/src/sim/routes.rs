@@ -191,7 +191,7 @@ fn publishing_a_port_recreates_tasks_of_proxied_service_on_internal_network() {
     world.add_network("inner", false);
     let mut network = crate::model::Network::clone(&world.view.networks()["inner"]);
     network.spec.internal = true;
-    world.commit(vec![crate::store::update(network)]);
+    world.apply(vec![crate::store::update(network)]);
     world.ticks(2);
     world.add_service("s", on_network(routed(3, "a.localhost:80"), "inner")).unwrap();
     world.ticks(8);
@@ -256,7 +256,7 @@ fn service_with_traefik_labels_is_redeployed_only_when_proxy_can_serve_its_route
         let dynamic_options = [(format!("http.middlewares.{middleware}.compress"), "true".to_owned())].into();
         let config = TraefikConfig { dynamic_options, ..TraefikConfig::default() };
         let record = (world.view.record("") != Some(&config)).then(|| world.view.put_record("", config));
-        world.commit(record.into_iter().chain([crate::store::update(cluster)]).collect());
+        world.apply(record.into_iter().chain([crate::store::update(cluster)]).collect());
     };
     for (enabled, middleware) in [(false, "zip"), (true, "other")] {
         let mut world = started(spec.clone());

@@ -44,7 +44,7 @@ fn new_tasks_use_swarm_log_driver_unless_service_overrides() {
     world.ticks(5);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.log_driver = driver("local");
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     let mut with_driver = replicated(1, "x");
     with_driver.task.log_driver = driver("none");
     world.add_service("own", with_driver).unwrap();
@@ -80,7 +80,7 @@ fn removed_service_is_deleted_after_tasks_and_before_its_network() {
     world.ticks(6);
     let mut network = Network::clone(&world.view.networks()["app"]);
     network.pending_delete = true;
-    world.commit(vec![update(network)]);
+    world.apply(vec![update(network)]);
     world.remove_service("s").unwrap();
     // The removed service's port is free immediately.
     world.add_service("s2", published(replicated(1, "nginx"), 8080)).unwrap();
@@ -100,7 +100,7 @@ fn published_port_conflict_is_reported_until_port_is_freed() {
     assert!(conflict.message().starts_with("port '8080' is already in use by service 'a' (a): publish another"));
     // Simulate a leader that accepted the second service before it had seen the first.
     let spec = published(replicated(1, "nginx"), 8080);
-    world.commit(vec![create(Service { id: "b".into(), spec, spec_version: 1, ..Service::default() })]);
+    world.apply(vec![create(Service { id: "b".into(), spec, spec_version: 1, ..Service::default() })]);
     world.ticks(4);
     let refused = &world.view.services()["b"];
     assert_eq!(refused.allocation_error, "port '8080' is already in use by service 'a' (a) as an ingress port");
@@ -115,7 +115,7 @@ fn published_port_conflict_is_reported_until_port_is_freed() {
 #[test]
 fn never_connected_node_gets_no_address() {
     let mut world = World::new(1, 0);
-    world.commit(vec![create(Node { id: "ghost".into(), ..Node::default() })]);
+    world.apply(vec![create(Node { id: "ghost".into(), ..Node::default() })]);
     world.ticks(2);
     assert!(world.view.nodes()["ghost"].attachments.is_empty());
     assert_eq!(world.view.nodes()["node0"].attachments.len(), 1);
@@ -128,7 +128,7 @@ fn overlapping_network_gets_allocation_error() {
     world.add_network("mine", false);
     let mut network = Network::clone(&world.view.networks()["mine"]);
     network.spec.ipam = vec![IpamConfig { subnet: "10.255.0.128/25".into(), ..IpamConfig::default() }];
-    world.commit(vec![update(network)]);
+    world.apply(vec![update(network)]);
     world.ticks(1);
     assert_eq!(
         world.view.networks()["mine"].allocation_error,
@@ -142,7 +142,7 @@ fn subnet_exhaustion_is_reported_and_freed_addresses_are_reused() {
     world.add_network("tiny", false);
     let mut network = Network::clone(&world.view.networks()["tiny"]);
     network.spec.ipam = vec![IpamConfig { subnet: "10.9.0.0/29".into(), ..IpamConfig::default() }];
-    world.commit(vec![update(network)]);
+    world.apply(vec![update(network)]);
     // Six hosts: gateway, virtual address, the node's load balancer and three tasks.
     world.add_service("s", on_network(replicated(5, "nginx"), "tiny")).unwrap();
     world.ticks(6);
@@ -193,7 +193,7 @@ fn task_history_limit_zero_keeps_only_current_task() {
     let mut world = World::new(1, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.set_fate("bad", Fate::Fails);
     world.add_service("s", replicated(1, "bad")).unwrap();
     world.ticks(60);

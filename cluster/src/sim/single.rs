@@ -78,9 +78,9 @@ fn recreated_singleton_service_does_not_start_while_its_old_task_may_still_run()
         let mut spec = single(1);
         spec.annotations.name = "s".into();
         let recreated = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
-        world.commit(vec![crate::store::create(recreated)]);
+        world.apply(vec![crate::store::create(recreated)]);
         if removes_node {
-            world.commit(vec![remove(ObjectKind::Node, node.as_str())]);
+            world.apply(vec![remove(ObjectKind::Node, node.as_str())]);
         }
         let mut slots = Slots::default();
         slots.0.extend(world.view.tasks().values().map(|task| (task.id.to_string(), task.slot)));
@@ -163,7 +163,7 @@ fn backward_clock_jump_does_not_extend_failover_delay_of_singleton_service() {
         let home = world.up("s")[0].node_id.to_string();
         world.cut(&home);
         if removes_node {
-            world.commit(vec![remove(ObjectKind::Node, home.as_str())]);
+            world.apply(vec![remove(ObjectKind::Node, home.as_str())]);
         }
         (0..5).for_each(|_| slots.tick(&mut world));
         world.set_clock_back(3600 * SECOND);
@@ -184,7 +184,7 @@ fn replacement_delay_of_a_singleton_task_is_recomputed_after_a_clock_change() {
         slots.tick(&mut world);
     }
     world.cut_off.insert("node3".into());
-    world.commit(vec![remove(ObjectKind::Node, "node3")]);
+    world.apply(vec![remove(ObjectKind::Node, "node3")]);
     (0..3).for_each(|_| slots.tick(&mut world));
     // `World` compares each decision with that of a new leader.
     world.set_clock_forward(0);
@@ -257,7 +257,7 @@ proptest! {
                 Event::Activate(node) => world.set_availability(&name(node), NodeAvailability::Active).unwrap_or_default(),
                 Event::Remove => {
                     world.cut_off.insert(name(3));
-                    world.commit(vec![remove(ObjectKind::Node, "node3")]);
+                    world.apply(vec![remove(ObjectKind::Node, "node3")]);
                 }
                 Event::Leader(ahead) => world.change_leader(ahead * SECOND),
                 Event::Wait(ticks) => (0..ticks).for_each(|_| slots.tick(&mut world)),

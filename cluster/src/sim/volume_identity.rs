@@ -44,7 +44,7 @@ fn change(world: &mut World, change: impl Fn(&mut ServiceSpec)) {
 fn change_cluster(world: &mut World, change: impl Fn(&mut Cluster)) {
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     change(&mut cluster);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.ticks(CONVERGENCE_ROUNDS);
 }
 
@@ -60,7 +60,7 @@ fn reboot(world: &mut World, change: impl FnOnce(&mut Disk)) {
 
 fn accept_loss(world: &mut World, volume: &str) -> Result<(), String> {
     let request = AcceptLossRequest { volume: volume.into(), ..AcceptLossRequest::default() };
-    world.commit(loss::accept(&world.view, &request).map_err(|error| error.to_string())?.0);
+    world.apply(loss::accept(&world.view, &request).map_err(|error| error.to_string())?.0);
     world.ticks(CONVERGENCE_ROUNDS);
     Ok(())
 }
@@ -101,7 +101,7 @@ fn switch(world: &mut World, kind: VolumeOperationKind, volumes: &[&str]) {
         started_ns: world.now_ns(),
         ..VolumeOperation::default()
     };
-    world.commit(vec![world.view.put_record(&operation.id, details), create(operation)]);
+    world.apply(vec![world.view.put_record(&operation.id, details), create(operation)]);
     world.ticks(CONVERGENCE_ROUNDS);
 }
 
@@ -182,7 +182,7 @@ fn task_with_lost_volume_starts_empty_after_explicit_operator_action() {
             deploy(world, "s", stateful(1));
         },
         |world| {
-            world.commit(distrust_saved_volumes(&world.view, world.now_ns()));
+            world.apply(distrust_saved_volumes(&world.view, world.now_ns()));
             world.disk("node0").entry("data".into()).or_default().data.identity.id = "created".into();
             world.ticks(CONVERGENCE_ROUNDS);
         },
@@ -201,7 +201,7 @@ fn task_waits_for_volume_of_removed_node_until_loss_is_accepted() {
     let mut world = world_with(2, stateful(1));
     world.cut("node0");
     assert!(accept_loss(&mut world, "data").unwrap_err().contains("skep node rm node0"));
-    world.commit(vec![remove(ObjectKind::Node, "node0")]);
+    world.apply(vec![remove(ObjectKind::Node, "node0")]);
     world.ticks(CONVERGENCE_ROUNDS);
     assert_waits(&world, "s", "was on the removed node node0");
     accept_loss(&mut world, "data").unwrap();
@@ -236,7 +236,7 @@ fn recreated_service_gets_volume_loss_warning() {
     for (name, is_node_removed) in itertools::iproduct!(["s", "new"], [false, true]) {
         let mut world = world_with(2, stateful(1));
         match is_node_removed {
-            true => world.commit(vec![remove(ObjectKind::Node, "node0")]),
+            true => world.apply(vec![remove(ObjectKind::Node, "node0")]),
             false => reboot(&mut world, Disk::clear),
         }
         world.ticks(5);
@@ -266,7 +266,7 @@ fn recreated_service_reuses_old_volumes_even_if_replica_numbers_were_not_contigu
         change(&mut world, scale(2));
         let original = Vec::from_iter(data_ids(&mut world, "s").into_values());
         world.remove_service("s").unwrap();
-        world.commit(vec![remove(ObjectKind::Node, "node1")]);
+        world.apply(vec![remove(ObjectKind::Node, "node1")]);
         world.add_node("node3");
         world.ticks(CONVERGENCE_ROUNDS);
         deploy(&mut world, name, stateful(2));
@@ -313,7 +313,7 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
     let mut world = world_with(2, stateful(1));
     let before = world.disk("node0").clone();
     switch(&mut world, VolumeOperationKind::Move, &["data"]);
-    world.commit(crate::volumes::remove_operation(&world.view, "data"));
+    world.apply(crate::volumes::remove_operation(&world.view, "data"));
     reboot(&mut world, |disk| *disk = before);
     world.remove_service("s").unwrap();
     world.ticks(CONVERGENCE_ROUNDS);

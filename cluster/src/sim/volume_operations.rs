@@ -89,7 +89,7 @@ impl Swarm {
             let Some((node, action)) = job.steps.get(index).cloned() else {
                 let recorded =
                     job.record_result(&self.world.view, &VolumeStepResult::default(), 0, self.world.now_ns());
-                self.world.commit(recorded);
+                self.world.apply(recorded);
                 continue;
             };
             if self.execute(&operation, &node, action).is_some() {
@@ -332,16 +332,16 @@ fn scheduled_backups_run_once_across_leaders_and_restore_a_lost_node() {
 fn task_stays_pending_after_swarm_restore_until_its_volume_is_confirmed_to_exist() {
     let mut swarm = Swarm::new(0, stateful(1));
     let home = swarm.home();
-    swarm.world.commit(distrust_saved_volumes(&swarm.world.view, swarm.world.now_ns()));
+    swarm.world.apply(distrust_saved_volumes(&swarm.world.view, swarm.world.now_ns()));
     swarm.world.machines.insert(home.clone(), Machine::new(&home));
     swarm.ticks(20);
     assert!(swarm.world.running().is_empty());
     assert!(swarm.world.view.unassigned_tasks().any(|task| task.status.err.contains("volume data was not found")));
     let copy = swarm.world.view.volume_copy("data", &home).unwrap().clone();
-    swarm.world.commit(record_existence(&swarm.world.view, &copy, false));
+    swarm.world.apply(record_existence(&swarm.world.view, &copy, false));
     swarm.ticks(5);
     assert!(swarm.world.running().is_empty());
-    swarm.world.commit(record_existence(&swarm.world.view, &copy, true));
+    swarm.world.apply(record_existence(&swarm.world.view, &copy, true));
     swarm.assert_settled();
 }
 
@@ -350,7 +350,7 @@ fn default_volume_affinity_returns_recreated_service_to_its_data() {
     let mut swarm = Swarm::new(0, without_affinity());
     let mut cluster = Cluster::clone(swarm.world.view.cluster().unwrap());
     cluster.spec.default_volume_affinity = true;
-    swarm.world.commit(vec![update(cluster)]);
+    swarm.world.apply(vec![update(cluster)]);
     swarm.start(VolumeOperationKind::Move, "node2").unwrap();
     swarm.assert_settled();
     swarm.world.remove_service("s").unwrap();

@@ -24,7 +24,7 @@ fn world_of(nodes: usize, replicas: u64) -> World {
     let mut world = World::new(nodes, 0);
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
-    world.commit(vec![update(cluster)]);
+    world.apply(vec![update(cluster)]);
     world.add_service("s", stateful(replicas)).unwrap();
     world.ticks(8);
     world
@@ -66,7 +66,7 @@ fn volume_affinity_holds_through_updates_scaling_and_node_loss() {
 fn volume_affinity_ends_when_disabled_or_node_is_removed() {
     for release in [
         (|world, _| world.update_service("s", |spec| spec.volume_affinity = false).unwrap()) as fn(&mut World, &str),
-        |world, node| world.commit(vec![remove(ObjectKind::Node, node)]),
+        |world, node| world.apply(vec![remove(ObjectKind::Node, node)]),
     ] {
         let mut world = world_of(2, 1);
         let home = places(&world)[&1].clone();

@@ -17,10 +17,6 @@ use super::machine::{Fate, Machine, description};
 use crate::agent::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
 use crate::allocator::Allocator;
 use crate::api::control_server::Control;
-use crate::api::{
-    CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
-    UpdateServiceRequest,
-};
 use crate::control::ControlService;
 use crate::dispatcher::status::apply_report;
 use crate::env::{AgentEnv, Chance, Clock, ManualClock};
@@ -30,6 +26,10 @@ use crate::model::{
     ServiceSpec, Task, TaskId, TaskSlot, TaskState, TaskStatus,
 };
 use crate::orchestrator::{Orchestrator, Reaper};
+use crate::proto::{
+    CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
+    UpdateServiceRequest,
+};
 use crate::reconciler::Reconciler;
 use crate::scheduler::{Rebalancer, Scheduler};
 use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
@@ -171,7 +171,7 @@ impl World {
             disks: None,
         };
         let spec = ClusterSpec { task_history_limit: Some(5), ..ClusterSpec::default() };
-        world.commit(vec![create(Cluster { id: "cluster".into(), spec, ..Cluster::default() })]);
+        world.apply(vec![create(Cluster { id: "cluster".into(), spec, ..Cluster::default() })]);
         world.add_network("ingress", true);
         for index in 0..nodes {
             world.add_node(&format!("node{index}"));
@@ -183,7 +183,7 @@ impl World {
     #[cfg(test)]
     pub(super) fn at_level(nodes: usize, seed: u64, level: u32) -> Self {
         let mut world = Self::new(nodes, seed);
-        world.commit(vec![update(Cluster { level, ..Cluster::clone(world.view.cluster().unwrap()) })]);
+        world.apply(vec![update(Cluster { level, ..Cluster::clone(world.view.cluster().unwrap()) })]);
         world.store.enforce_schema_level();
         world
     }
@@ -231,7 +231,12 @@ impl World {
     }
 
     /// Commits actions directly to the store, bypassing the control API.
-    pub fn commit(&mut self, actions: Vec<StoreAction>) {
+    pub fn commit(&mut self, actions: Vec<crate::api::StoreAction>) {
+        let decode = |action| prost::Message::decode(prost::Message::encode_to_vec(action).as_slice());
+        self.apply(actions.iter().flat_map(decode).collect());
+    }
+
+    pub(crate) fn apply(&mut self, actions: Vec<StoreAction>) {
         let committed = self.store.propose(actions).now_or_never();
         assert!(matches!(committed, Some(Ok(_))), "not committed: {committed:?}");
         self.view = self.store.view();
@@ -241,7 +246,7 @@ impl World {
     pub fn add_network(&mut self, name: &str, ingress: bool) {
         let annotations = Annotations { name: name.into(), ..Annotations::default() };
         let spec = NetworkSpec { annotations, driver: "overlay".into(), ingress, ..NetworkSpec::default() };
-        self.commit(vec![create(Network { id: name.into(), spec, ..Network::default() })]);
+        self.apply(vec![create(Network { id: name.into(), spec, ..Network::default() })]);
     }
 
     /// Adds a node, as the CA and the dispatcher would record its join.
@@ -256,14 +261,14 @@ impl World {
             data_path_addr: format!("192.168.1.{}", self.view.nodes().len() % 250 + 1),
             ..Node::default()
         };
-        self.commit(vec![create(node)]);
+        self.apply(vec![create(node)]);
     }
 
     /// Changes a node's object.
     pub fn change_node(&mut self, id: &str, change: impl Fn(&mut Node)) {
         let Some(mut node) = self.view.nodes().get(id).map(|node| Node::clone(node)) else { return };
         change(&mut node);
-        self.commit(vec![update(node)]);
+        self.apply(vec![update(node)]);
     }
 
     /// Sets how the containers of an image behave on all hosts.
@@ -441,7 +446,7 @@ impl World {
                 reconciler.name(),
                 unit.len()
             );
-            self.commit(unit);
+            self.apply(unit);
         }
     }
 
@@ -479,7 +484,7 @@ impl World {
             containers.filter(|task| !view.tasks().contains_key(task)).for_each(|task| host.remove(&task));
         }
         for task in changed {
-            self.commit(vec![update(task)]);
+            self.apply(vec![update(task)]);
         }
         self.lonely_nodes_act(&view);
     }
@@ -603,7 +608,7 @@ pub(super) fn act(host: &Machine, mut task: Task, now_ns: i64) -> Option<TaskSta
             Action::PostStart | Action::WaitNetwork | Action::Done => None,
         };
         let Some(status) = reached else { break };
-        task.status = status;
+        task.set_status(status.into());
         if !matches!(task.state(), TaskState::Accepted | TaskState::Starting) {
             break;
         }

@@ -9,11 +9,8 @@
 use std::borrow::Cow;
 
 use super::{RECORDS_SINCE, View, schema_level};
-use crate::api::{Admission, StoreAction};
 use crate::model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
-
-/// The prefix of the reason shown when a task or an update waits for a dependency.
-pub(crate) const WAITS_FOR_SERVICE: &str = "waits for service";
+use crate::proto::{Admission, StoreAction};
 
 /// Whether a service's current spec may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,12 +33,6 @@ impl Service {
     pub(crate) fn has_rollback_status(&self) -> bool {
         use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
         matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
-    }
-
-    /// Whether the service's update status names a dependency that the update waits for.
-    pub(crate) fn has_waiting_status(&self) -> bool {
-        self.phase().is_active()
-            && self.update_status.as_ref().is_some_and(|status| status.message.contains(WAITS_FOR_SERVICE))
     }
 }
 
@@ -117,7 +108,7 @@ impl View {
         // A leader running skep 0.2.0 started replacement tasks with the new spec although the update was waiting.
         let waits_for_dependency =
             |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
-        let is_waiting = service.has_waiting_status()
+        let is_waiting = service.dependency_wait().is_some()
             || service.phase().is_active() && self.tasks_of_service(&service.id).any(|task| waits_for_dependency(task));
         let is_active_or_from_update =
             |task: &Task| task.is_desired_to_run() || task.spec_version >= service.update_start_spec_version();

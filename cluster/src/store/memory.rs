@@ -7,8 +7,8 @@ use async_trait::async_trait;
 use tokio::sync::watch;
 
 use super::{LEVEL, ProposeError, Store, View, downgrade_for_managers, schema_level};
-use crate::api::{StoreAction, StoreTransaction};
 use crate::env::{Clock, SystemClock};
+use crate::proto::{StoreAction, StoreTransaction};
 
 /// An in-memory store that commits valid transactions immediately, exactly as the replicated state machine would.
 #[derive(Debug)]

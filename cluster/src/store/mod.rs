@@ -5,6 +5,8 @@ pub(crate) mod alerts;
 mod batch;
 mod change_log;
 mod debounce_bypass;
+#[cfg(test)]
+mod details_tests;
 mod events;
 mod groups;
 mod memory;
@@ -29,10 +31,10 @@ pub(crate) use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
 pub(crate) use self::debounce_bypass::DebounceBypass;
 pub(crate) use self::events::{converged_event, reconstruct_task_events};
 pub(crate) use self::schema_version::{
-    LEVEL, UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers, require_min_schema_level,
-    schema_level, unsupported_field_per_level,
+    DETAILS_SINCE, LEVEL, UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers,
+    require_min_schema_level, schema_level, unsupported_field_per_level,
 };
-pub(crate) use admission::{AdmissionState, WAITS_FOR_SERVICE};
+pub(crate) use admission::AdmissionState;
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{ChangeReader, ViewChanges};
@@ -45,7 +47,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::api::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, object, store_action};
+use crate::proto::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, store_action};
 
 /// Why a transaction was not committed. Transactions never commit partially.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -113,13 +115,13 @@ pub(crate) trait Store: Send + Sync + 'static {
 pub(crate) type AllocationLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Returns the store action that creates `object`.
-pub(crate) fn create(object: impl Into<object::Object>) -> StoreAction {
-    StoreAction { action: Some(store_action::Action::Create(Object::from(object.into()))) }
+pub(crate) fn create(object: impl Into<Object>) -> StoreAction {
+    StoreAction { action: Some(store_action::Action::Create(object.into())) }
 }
 
 /// An update action; applied only if the object's `meta.version` is still the stored one.
-pub(crate) fn update(object: impl Into<object::Object>) -> StoreAction {
-    StoreAction { action: Some(store_action::Action::Update(Object::from(object.into()))) }
+pub(crate) fn update(object: impl Into<Object>) -> StoreAction {
+    StoreAction { action: Some(store_action::Action::Update(object.into())) }
 }
 
 /// A remove action. Removing a missing object is not an error.

@@ -1,9 +1,10 @@
 //! Typed access to records: the store objects of the kinds in `records.proto`, which share one table.
 
 use super::{View, remove};
+use crate::api;
 use crate::api::record::Body;
-use crate::api::store_action::Action;
-use crate::api::{self, Object, ObjectKind, Record, StoreAction};
+use crate::proto::store_action::Action;
+use crate::proto::{Object, ObjectKind, Record, StoreAction};
 
 /// The first store schema version that supports `Record` objects, the generic store entries defined in `records.proto`.
 pub(crate) const RECORDS_SINCE: u32 = 3;
@@ -92,7 +93,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::{BackupRole, StoreTransaction, VolumeData};
+    use crate::proto::{BackupRole, StoreTransaction, VolumeData};
     use crate::store::check_actions_fit_level;
 
     #[test]

@@ -6,8 +6,8 @@ use itertools::Itertools;
 
 use super::records::RecordBody;
 use super::{RECORDS_SINCE, View, remove_record, schema_level};
-use crate::api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
 use crate::model::Service;
+use crate::proto::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
 
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of distinct good releases of a stack whose images and secrets are kept for rollbacks.

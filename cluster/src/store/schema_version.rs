@@ -10,10 +10,13 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode
 
 use super::change_log::ObjectId;
 use super::{View, create};
-use crate::api::{Object, StoreAction, StoreTransaction, object, store_action};
 use crate::model::{Placement, Task, TaskSpec};
+use crate::proto::{Object, StoreAction, StoreTransaction, object, store_action};
 
 include!(concat!(env!("OUT_DIR"), "/levels.rs"));
+
+/// The level from which objects are stored with their details, and nodes report the kinds of their errors.
+pub(crate) const DETAILS_SINCE: u32 = 4;
 
 /// The protobuf fields that are silently dropped from a transaction while some manager is too old to support them. This is safe because
 /// they hold no user settings, and would also be missing if that older manager were the leader.
@@ -96,7 +99,7 @@ pub(crate) fn check_actions_fit_level(
         return Ok(());
     }
     let transaction = StoreTransaction { actions: actions.to_vec(), ..StoreTransaction::default() };
-    downgrade_to_level(&transaction, schema_version).map(|_| ())
+    downgrade_to_level(transaction, schema_version).map(|_| ())
 }
 
 /// For each earlier schema version, the first task field that an agent of that version would ignore. Placement and
@@ -148,12 +151,12 @@ pub(crate) fn downgrade_for_managers(
     if level >= LEVEL {
         return Ok(transaction);
     }
-    let mut downgraded_transaction = downgrade_to_level(&transaction, level)?;
+    let mut downgraded_transaction = downgrade_to_level(transaction, level)?;
     downgraded_transaction.actions.retain(|action| match &action.action {
-        Some(store_action::Action::Update(Object { object: Some(updated_object), .. })) => {
-            ObjectId::from_action(action)
-                .and_then(|id| view.object_as_proto(&id))
-                .is_none_or(|stored_object| stored_object != *updated_object)
+        Some(store_action::Action::Update(updated_object)) => {
+            let mut stored_object = ObjectId::from_action(action).and_then(|id| view.object_as_proto(&id));
+            stored_object.iter_mut().filter(|_| level < DETAILS_SINCE).for_each(Object::convert_to_view);
+            stored_object.as_ref() != Some(updated_object)
         }
         _ => true,
     });
@@ -167,7 +170,15 @@ fn written_object(action: &StoreAction) -> Option<&object::Object> {
     }
 }
 
-fn downgrade_to_level(transaction: &StoreTransaction, level: u32) -> Result<StoreTransaction, UnsupportedByManagers> {
+fn downgrade_to_level(
+    mut transaction: StoreTransaction,
+    level: u32,
+) -> Result<StoreTransaction, UnsupportedByManagers> {
+    for action in transaction.actions.iter_mut().filter(|_| level < DETAILS_SINCE) {
+        if let Some(store_action::Action::Create(object) | store_action::Action::Update(object)) = &mut action.action {
+            object.convert_to_view();
+        }
+    }
     let mut downgraded_bytes = Vec::new();
     copy_known_fields(&MESSAGES[0], &transaction.encode_to_vec(), level, &mut downgraded_bytes)?;
     // Decoding cannot fail: the bytes were just encoded.
@@ -282,7 +293,7 @@ mod tests {
         assert_eq!(
             u32::try_from(versions.len()),
             Ok(LEVEL + 1),
-            "add the last release to EARLIER_RELEASES in build.rs"
+            "add the last release to EARLIER_RELEASES in build/main.rs"
         );
     }
 
@@ -299,7 +310,8 @@ mod tests {
         let task = |version| Task { id: "t".into(), slot: 3, made_at_version: version, ..Task::default() };
         let new = transaction(create(task(5)));
         assert_eq!(downgrade_for_managers(&view(LEVEL), new.clone()), Ok(new.clone()));
-        let expected = StoreTransaction { request_id: String::new(), ..transaction(create(task(0))) };
+        let expected =
+            StoreTransaction { request_id: String::new(), ..transaction(create(object::Object::from(task(0)))) };
         assert_eq!(downgrade_for_managers(&view(0), new), Ok(expected));
 
         let mut service = Service { id: "s".into(), ..Service::default() };

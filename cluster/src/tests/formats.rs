@@ -70,7 +70,7 @@ fn protocol(directory: &Path) -> BTreeMap<String, String> {
 #[test]
 fn swarm_protocol_stays_wire_compatible_with_earlier_releases() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
-    for release in ["first", "second", "third"] {
+    for release in ["first", "second", "third", "fourth"] {
         let released = protocol(&fixture(release).join("wire"));
         assert!(released.len() > 300);
         for (name, kind) in released {

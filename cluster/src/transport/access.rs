@@ -68,7 +68,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         )
         | ("AlertControl", "GetAlertConfig")
         | ("RouteSettings", "GetProxyOptions")
-        | ("Routes", "ListRoutes")
+        | ("Routes", "ListRoutes" | "ListRefusedPorts")
         | ("ReleaseControl", "GetRelease" | "ListReleases" | "ListExternalVolumes")
         | ("StatusControl", "GetStatus")
         | ("Control", "ListNodes" | "ListServices" | "ListTasks" | "ListNetworks" | "ListBlobs" | "ServiceLogs") => {

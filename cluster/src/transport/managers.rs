@@ -12,9 +12,9 @@ use tonic::transport::Channel;
 
 use super::{ConnectionKind, Peers, WireError};
 use crate::api::ca_client::CaClient;
-use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
 use crate::env::Clock;
+use crate::proto::dispatcher_client::DispatcherClient;
 use crate::timing::Timing;
 
 /// How long to wait for a manager before also trying the next one, in milliseconds before the time scale is applied.

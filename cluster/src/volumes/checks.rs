@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::human::ellipsis;
 
 use super::history::History;
-use crate::api::{
+use crate::proto::{
     BackupPolicy, CheckReport, OperationDetails, OperationPurpose, StoreAction, VolumeOperation, VolumePhase,
     VolumeStepResult,
 };
@@ -18,8 +18,6 @@ use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_
 const PROBLEMS_MAX: usize = 50;
 const PROBLEM_CHARS_MAX: usize = 500;
 const DAMAGED_SNAPSHOTS_MAX: usize = 10_000;
-/// The start of the `skep backup check` suggestion that appears in every error message about a corrupt backup repository.
-const CHECK_ADVICE: &str = "`skep backup check";
 
 /// Builds an operation that checks or prunes a backup target's repository. It has no ID or time yet.
 pub(crate) fn repository_operation(purpose: OperationPurpose, target: &str, schedule: &str) -> VolumeOperation {
@@ -67,7 +65,7 @@ pub(super) fn time_of_unchecked_damage(view: &View, target: &str) -> Option<i64>
     };
     let read_operations = ended_operations(OperationPurpose::Restore).chain(ended_operations(OperationPurpose::Verify));
     let damage_ns = read_operations
-        .filter(|operation| operation.error.contains(CHECK_ADVICE))
+        .filter(|operation| view.record::<OperationDetails>(&operation.id).is_some_and(|it| it.check.is_some()))
         .map(|operation| operation.ended_ns)
         .max()?;
     let mut check_times_ns = ended_operations(OperationPurpose::Check)

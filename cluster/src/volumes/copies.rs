@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::data;
-use crate::api::{DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::model::{Node, Service, Task, TaskSlot};
+use crate::proto::{DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::store::{View, create, remove, update};
 
 /// Pending changes to the store's volume copy objects, collected so that each object is written once.

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
 use crate::data_guard;
 use crate::model::Task;
 use crate::orchestrator::replace_task;
+use crate::proto::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
 use crate::reconciler::IdSource;
 use crate::store::{View, remove_record, update};
 

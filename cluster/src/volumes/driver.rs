@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::probes;
 use super::steps::{Job, build_step, pending_jobs};
-use crate::api::{StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::env::Clock;
+use crate::proto::{StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::store::{Store, View, update};
 
 /// A volume operation, such as a move or backup, fails once its steps have kept failing for this long without making progress.

@@ -10,8 +10,8 @@ use super::steps::store_details;
 use super::tasks::{self, Verdict};
 use super::{checks, sets, verify};
 use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
-use crate::api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
 use crate::model::{Node, NodeAvailability, Task};
+use crate::proto::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 

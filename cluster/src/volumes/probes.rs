@@ -14,12 +14,12 @@ use super::data::edit_record;
 use super::driver::Driver;
 use super::requests::supports_volume_steps;
 use super::surveys::{SurveyPlanner, record_returned_copy};
-use crate::api::{
+use crate::data_guard;
+use crate::model::{Node, NodeState, Task, TaskId};
+use crate::proto::{
     DataFinding, DataProbe, DataProblem, DataRule, ObjectKind, StoreAction, VolumeAction, VolumeCopy, VolumeData,
     VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult, VolumeSurvey,
 };
-use crate::data_guard;
-use crate::model::{Node, NodeState, Task, TaskId};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
 
 /// The interval between rounds in which the leader checks volumes on their nodes. A volume is checked in every round while it has a

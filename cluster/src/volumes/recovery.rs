@@ -4,8 +4,8 @@
 use super::history::remove_operation;
 use super::phases::failed;
 use super::role::suspend_writes;
-use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
 use crate::model::{Cluster, TaskState};
+use crate::proto::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
 use crate::store::{LEVEL, View, remove, update};
 
 /// Returns the store actions to apply after the swarm is restored from a snapshot. They make tasks wait until their nodes confirm that the

@@ -2,8 +2,8 @@
 //! swarm restored from a snapshot uses the same repositories as the original swarm.
 
 use super::sets::supports_data_ids;
-use crate::api::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
 use crate::error::Error;
+use crate::proto::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
 use crate::store::View;
 
 const ROLE_KEY: &str = "swarm";

@@ -9,13 +9,13 @@ use super::role::{backup_role, maintains_repositories, write_refusal};
 use super::sets::{expires_by_name, source_details};
 use super::{checks, data, verify};
 use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
-use crate::api::{
-    BackupTarget, BlobKind, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
+use crate::error::Error;
+use crate::model::{Blob, Node, blob_references, views};
+use crate::proto::{
+    BackupTarget, BlobKind, CheckReport, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
     VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
 };
-use crate::error::Error;
-use crate::model::{Blob, Node, blob_references};
-use crate::store::{RECORDS_SINCE, View, schema_level, update};
+use crate::store::{DETAILS_SINCE, RECORDS_SINCE, View, schema_level, update};
 
 /// The maximum size of an operation's details, which must fit into a transaction whatever a node returns.
 const DETAILS_BYTES_MAX: usize = 900 << 10;
@@ -120,6 +120,11 @@ fn details_with_result(view: &View, operation: &VolumeOperation, result: &Volume
             Check => checks::record_findings(view, operation.target(), result, &mut details),
             _ => {}
         }
+    } else if matches!(operation.purpose(), Restore | Verify) {
+        let mut nodes = operation.working_nodes().filter_map(|id| view.node(id)?.description.as_ref());
+        let is_old_node = nodes.any(|description| description.level < DETAILS_SINCE);
+        let met_damage = result.check.is_some() || is_old_node && views::is_repository_damage(&result.error);
+        details.check = met_damage.then(CheckReport::default);
     }
     details
 }

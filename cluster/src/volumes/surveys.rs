@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{DataIdentity, DataProblem, StoreAction, VolumeCopy, VolumeData, VolumeSurvey};
 use crate::model::{Mode, Node, Service, ServiceId, Task, TaskId, TaskSpec};
+use crate::proto::{DataIdentity, DataProblem, StoreAction, VolumeCopy, VolumeData, VolumeSurvey};
 use crate::store::{View, create};
 
 /// Decides which nodes the leader must query for local volumes that are not recorded in the cluster store. Initially, every node is due for

@@ -219,7 +219,7 @@ fn to_node_line(node: &Node) -> NodeLine {
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone().unwrap_or_default();
     let is_unready =
-        status.state() == NodeState::Ready && status.message.starts_with(skep_cluster::model::Node::UNREADY_PREFIX);
+        status.state() == NodeState::Ready && skep_cluster::model::Node::from(node.clone()).unready_reason().is_some();
     NodeLine {
         id: node.id.clone(),
         name: description.hostname,

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::{ReleaseFailureKind, RouteStatus};
+use skep_cluster::api::RouteStatus;
 
 pub use self::import_certificates::{ACME_JSON_BYTES_MAX, CertificateOutcome};
 pub use self::keys::{KeyOutcome, RenewKeys};
-use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 use crate::filters::Filters;
@@ -119,24 +118,15 @@ impl Swarm {
     async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
         let served_routes = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
         let ids = Vec::from_iter(served_routes.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
-        let service_checks =
-            match tokio::time::timeout(PROBE_TIMEOUT, self.check_services(&ids, Some(Duration::MAX))).await {
-                Ok(Err(error)) if error.kind() == ErrorKind::NotSupported => return Ok(()),
-                Ok(service_checks) => service_checks.map_err(|error| error.to_string())?,
-                Err(_) => return Err("their tasks did not answer in time".into()),
-            };
-        let failure_details = service_checks.into_iter().filter_map(|check| check.detail);
-        for failure_detail in
-            failure_details.filter(|failure_detail| failure_detail.kind() == ReleaseFailureKind::RouteRefused)
-        {
-            for route in routes
-                .iter_mut()
-                .filter(|route| route.service_id == failure_detail.service_id && route.error.is_empty())
-            {
-                let port = format!(" port {} ", route.port.unwrap_or(0));
-                let mut causes = failure_detail.cause.split("; ").filter_map(|cause| Some(cause.split_once(": ")?.1));
-                route.error.extend(causes.find(|cause| cause.contains(&port)));
-            }
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let refused_ports = match tokio::time::timeout(PROBE_TIMEOUT, self.client().refused_ports(ids)).await {
+            Ok(result) => result.map_err(|error| error.to_string())?,
+            Err(_) => return Err("their tasks did not answer in time".into()),
+        };
+        for route in routes.iter_mut().filter(|route| route.error.is_empty()) {
+            route.error.extend(refused_ports.get(&(route.service_id.clone(), route.port.unwrap_or(0))).cloned());
         }
         Ok(())
     }

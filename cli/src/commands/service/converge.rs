@@ -127,8 +127,9 @@ async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
         let status = service.update_status.clone().unwrap_or_default();
         if status.state.is_some_and(|state| state.starts_with("rollback")) {
             let message = status.message.unwrap_or_default();
-            let task_id = message.split_once(" task ").and_then(|(_, rest)| rest.split([' ', ':', ';']).next());
-            let log = log_excerpt(swarm, task_id.unwrap_or_default()).await;
+            // The log only adds to the error, so a failure to find its task is ignored.
+            let check = swarm.check_services(std::slice::from_ref(&service.id), None).await.unwrap_or_default().pop();
+            let log = log_excerpt(swarm, &check.and_then(|check| check.detail).unwrap_or_default().task_id).await;
             failures.push(format!("service {}: {message}{log}", service.name()));
         }
     }

@@ -211,7 +211,7 @@ fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
         return false;
     };
     let is_stage_acceptable = |service: &ReleaseService| match service.stage() {
-        ReleaseStage::Failed => service.name == failure.service || service.message.starts_with("rollback completed"),
+        ReleaseStage::Failed => service.name == failure.service || service.failure_kind == Some(failure.kind),
         ReleaseStage::Skipped => service.action() == ReleaseAction::Keep,
         ReleaseStage::Applied => release.state() == ReleaseState::Running,
         _ => true,

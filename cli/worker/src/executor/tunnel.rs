@@ -14,7 +14,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use skep_base::blocking::run_blocking;
 use skep_base::error::chain_of;
 use skep_cluster::executor::{Attended, Duplex, OpenedTunnel, TunnelOpenError};
-use skep_cluster::model::{LOOPBACK_ONLY, Task, TunnelEnd, TunnelProgram};
+use skep_cluster::model::{LOOPBACK_ONLY, PORT_REFUSED, Task, TunnelEnd, TunnelProgram};
 use skep_runtime::{Attach, ContainerDetails, Error, ExecOptions, Owner, Peer, Placement, Session};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
@@ -204,7 +204,7 @@ fn exec_in_container(
 }
 
 /// Connects to a port inside the container: at the address that HTTP proxies use, and then on the loopback interface. The
-/// leader's route probe reads the warning and the error.
+/// leader's route probe reads the warning and the exit code.
 fn connect_to_container_port(executor: &ExecutorState, id: &str, port: u16) -> Result<TunnelTarget, TunnelOpenError> {
     let ContainerDetails { state, sandbox, .. } =
         executor.runtime.details(id).map_err(|error| from_runtime_error(&error))?;
@@ -234,8 +234,10 @@ fn connect_to_container_port(executor: &ExecutorState, id: &str, port: u16) -> R
     };
     let connect_result = skep_net::in_namespace(Path::new(&namespace), try_connect);
     let connect_result = connect_result.map_err(|error| tunnel_open_error(&chain_of(&error), 1))?;
-    connect_result
-        .map_err(|error| tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), 1))
+    connect_result.map_err(|error| {
+        let exit_code = if error.kind() == io::ErrorKind::ConnectionRefused { PORT_REFUSED } else { 1 };
+        tunnel_open_error(&format!("cannot connect to port {port} in the container: {error}"), exit_code)
+    })
 }
 
 /// Connects to a local address from 127.0.0.1, the client address that a server expects for a forwarded port.

@@ -6,7 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::Timestamp;
 use skep_base::error::{Error, Result};
@@ -44,6 +45,8 @@ pub(crate) struct RepositoryClient {
     socket: BufReader<UnixStream>,
     progress: Progress,
     repairs: bool,
+    /// Set once restoring a snapshot has failed.
+    pub(crate) has_restore_failed: Arc<AtomicBool>,
 }
 
 impl RepositoryClient {
@@ -67,6 +70,7 @@ impl RepositoryClient {
                 socket: BufReader::new(parent_end),
                 progress: progress.clone(),
                 repairs: true,
+                has_restore_failed: Arc::default(),
             })
         };
         let mut helper_client =
@@ -135,6 +139,7 @@ impl RepositoryClient {
 
     pub(super) fn restore(&mut self, snapshot_id: &str, target: &Path) -> Result<()> {
         let result = self.call(&Request::Restore { id: snapshot_id.to_owned(), target: target.into() });
+        self.has_restore_failed.fetch_or(result.is_err(), Ordering::Relaxed);
         self.repair_after(result).map(drop)
     }
 

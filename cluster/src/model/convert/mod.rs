@@ -5,37 +5,44 @@ use super::{
     Attachment, Blob, Cluster, Endpoint, EndpointSpec, Mode, Network, NetworkAttachment, NetworkAttachmentSpec,
     NetworkSpec, Node, NodeAttachment, NodeSpec, NodeStatus, PortConfig, PortStatus, ResourceRequirements,
     RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig, UpdateStatus, VirtualIp,
+    views,
 };
 use crate::api::{self, service_spec};
 
 /// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
 /// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
+/// The message has no field for a `private` one, which the two functions of `views` read and write.
 macro_rules! mirror {
     ($name:ident {
         plain: [$($plain:ident)*] $(, part: [$($part:ident)*])? $(, kind: [$($kind:ident)*])?
-        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])?
+        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])? $(, private: [$private:ident])?
+        $(, views: [$read:ident $($write:ident)?])?
     }) => {
         impl From<api::$name> for $name {
-            fn from(given: api::$name) -> Self {
-                $($(let $kind = given.$kind();)*)?
-                Self {
-                    $($plain: given.$plain.into(),)*
-                    $($($part: given.$part.unwrap_or_default().into(),)*)?
+            fn from(source: api::$name) -> Self {
+                $($(let $kind = source.$kind();)*)?
+                let model = Self {
+                    $($plain: source.$plain.into(),)*
+                    $($($part: source.$part.unwrap_or_default().into(),)*)?
                     $($($kind,)*)?
-                    $($($maybe: given.$maybe.map(Into::into),)*)?
-                    $($($many: given.$many.into_iter().map(Into::into).collect(),)*)?
-                }
+                    $($($maybe: source.$maybe.map(Into::into),)*)?
+                    $($($many: source.$many.into_iter().map(Into::into).collect(),)*)?
+                    $($private: Default::default(),)?
+                };
+                $(let model = views::$read(model);)?
+                model
             }
         }
 
         impl From<$name> for api::$name {
-            fn from(given: $name) -> Self {
+            fn from(source: $name) -> Self {
+                $($(let source = views::$write(source);)?)?
                 Self {
-                    $($plain: given.$plain.into(),)*
-                    $($($part: Some(given.$part.into()),)*)?
-                    $($($kind: given.$kind.into(),)*)?
-                    $($($maybe: given.$maybe.map(Into::into),)*)?
-                    $($($many: given.$many.into_iter().map(Into::into).collect(),)*)?
+                    $($plain: source.$plain.into(),)*
+                    $($($part: Some(source.$part.into()),)*)?
+                    $($($kind: source.$kind.into(),)*)?
+                    $($($maybe: source.$maybe.map(Into::into),)*)?
+                    $($($many: source.$many.into_iter().map(Into::into).collect(),)*)?
                 }
             }
         }
@@ -45,10 +52,11 @@ macro_rules! mirror {
 mod assignments;
 mod logs;
 mod proxy;
+mod stored;
 mod tunnels;
 
 mirror! { NodeSpec { plain: [], part: [annotations], kind: [desired_role availability] } }
-mirror! { NodeStatus { plain: [message addr since_ns], kind: [state] } }
+mirror! { NodeStatus { plain: [message addr since_ns], kind: [state], private: [condition], views: [read_node_status] } }
 mirror! { NodeAttachment { plain: [network_id address] } }
 mirror! { Node {
     plain: [id data_path_addr],
@@ -75,7 +83,12 @@ mirror! { PortConfig { plain: [name target_port published_port masquerade host_i
 mirror! { EndpointSpec { plain: [idle_timeout_ns], kind: [mode balance], many: [ports] } }
 mirror! { VirtualIp { plain: [network_id address] } }
 mirror! { Endpoint { plain: [route_ports], kind: [mode], many: [ports virtual_ips] } }
-mirror! { UpdateStatus { plain: [started_at_ns completed_at_ns message since_version promoted], kind: [state] } }
+mirror! { UpdateStatus {
+    plain: [started_at_ns completed_at_ns message since_version promoted],
+    kind: [state],
+    private: [details],
+    views: [read_update_status]
+}}
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
     plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes volume_order
@@ -88,7 +101,8 @@ mirror! { PortStatus { plain: [], many: [ports] } }
 mirror! { TaskStatus {
     plain: [timestamp_ns message err applied_at_ns running_at_ns draining single_since],
     kind: [state],
-    maybe: [container port_status]
+    maybe: [container port_status],
+    private: [details]
 }}
 mirror! { NetworkAttachment { plain: [network_id address aliases] } }
 mirror! { Task {
@@ -99,7 +113,8 @@ mirror! { Task {
     part: [meta spec annotations service_annotations status endpoint],
     kind: [desired_state],
     maybe: [assigned_resources default_log_driver],
-    many: [networks]
+    many: [networks],
+    views: [read_task write_task]
 }}
 
 mirror! { NetworkSpec { plain: [driver driver_options internal attachable ingress ipam config_from ipv6_subnet], part: [annotations] } }
@@ -214,19 +229,6 @@ impl From<ServiceSpec> for api::ServiceSpec {
         }
     }
 }
-
-/// Generates conversions from model types to Raft log objects.
-macro_rules! object {
-    ($($name:ident)*) => {$(
-        impl From<$name> for api::object::Object {
-            fn from(object: $name) -> Self {
-                Self::$name(api::$name::from(object).into())
-            }
-        }
-    )*};
-}
-
-object! { Cluster Node Service Task Network Attachment Blob }
 
 #[cfg(test)]
 mod tests {

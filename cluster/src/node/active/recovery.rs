@@ -6,13 +6,13 @@ use std::sync::{Arc, PoisonError};
 use skep_common::ErrorKind;
 
 use super::{ActiveNode, KnownManager, get_locked_string, set_locked_string};
-use crate::api::{InitRequest, InitResponse, StoreTransaction};
 use crate::ca;
 use crate::error::format_error_chain;
 use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, AddressChange};
 use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
+use crate::proto::{InitRequest, InitResponse, StoreTransaction};
 use crate::store::{RECORDS_SINCE, View, create, update};
 use crate::volumes::role::separate_writer;
 

@@ -101,7 +101,7 @@ fn status_reports_rejected_router_from_traefik_files() {
     let router = [("rule", "Host(`a`)"), ("entrypoints", "web"), ("service", "absent")];
     let dynamic_options = router.map(|(key, value)| (format!("http.routers.a.{key}"), value.to_owned())).into();
     let record = swarm.world.view.put_record("", crate::api::TraefikConfig { dynamic_options, ..Default::default() });
-    swarm.world.commit(vec![record]);
+    swarm.world.apply(vec![record]);
     assert_eq!(swarm.listed(), "route a");
 }
 
@@ -164,7 +164,7 @@ impl Swarm {
     fn find_data(&mut self, problem: DataProblem) {
         let view = self.world.view.clone();
         let data = VolumeData { problem: problem.into(), ..VolumeData::default() };
-        self.world.commit(vec![view.put_record(view.volume_copies().keys().next().unwrap(), data)]);
+        self.world.apply(vec![view.put_record(view.volume_copies().keys().next().unwrap(), data)]);
     }
 
     fn run_out_of_memory(&mut self) {
@@ -185,7 +185,7 @@ impl Swarm {
     fn release(&mut self, number: u64, state: ReleaseState) {
         let services = vec![ReleaseService { service_id: "web".into(), ..ReleaseService::default() }];
         let release = Release { stack: "shop".into(), number, state: state.into(), services, ..Release::default() };
-        self.world.commit(vec![self.world.view.put_record(&release_key("shop", number), release)]);
+        self.world.apply(vec![self.world.view.put_record(&release_key("shop", number), release)]);
     }
 
     fn operation(&mut self, purpose: OperationPurpose, phase: VolumePhase) {
@@ -193,7 +193,7 @@ impl Swarm {
         self.world.pass(SECOND);
         let now_ns = self.world.now_ns();
         let schedule = if phase == VolumePhase::Scheduled { "* * * * *" } else { "" };
-        self.world.commit(vec![create(VolumeOperation {
+        self.world.apply(vec![create(VolumeOperation {
             id: now_ns.to_string(),
             phase: phase.into(),
             volumes: Vec::from_iter((purpose == Backup).then(|| "data".into())),
@@ -218,7 +218,7 @@ impl Swarm {
         let id = RouteAuthority::INTERNAL.into();
         let root = RouteAuthority { id, cert_pem: root_pem(root_days), ..RouteAuthority::default() };
         let leaf = RouteCertificate { expires_at_ns: leaf_days * DAY, ..RouteCertificate::for_host("web.example.com") };
-        self.world.commit(vec![create(root), create(leaf)]);
+        self.world.apply(vec![create(root), create(leaf)]);
         self.world.pass(3600 * SECOND);
     }
 
@@ -237,6 +237,6 @@ impl Swarm {
     fn target(&mut self, error: &str, is_paused: bool) {
         let target =
             AlertTarget { id: "t".into(), name: "ops".into(), error: error.into(), is_paused, ..Default::default() };
-        self.world.commit(vec![self.world.view.put_record("t", target)]);
+        self.world.apply(vec![self.world.view.put_record("t", target)]);
     }
 }

@@ -82,7 +82,7 @@ impl Swarm {
     fn change_cluster(&mut self, change: impl FnOnce(&mut Cluster)) {
         let mut cluster = Cluster::clone(self.world.view.cluster().unwrap());
         change(&mut cluster);
-        self.world.commit(vec![update(cluster)]);
+        self.world.apply(vec![update(cluster)]);
     }
 
     fn crash(&mut self, oom_killed: bool) {
@@ -90,7 +90,7 @@ impl Swarm {
         let mut task = self.world.up("web")[0].with_later_state(TaskState::Failed, "failed", now_ns).unwrap();
         (task.status.applied_at_ns, task.status.err) = (now_ns, "exit 137".into());
         task.status.container = Some(ContainerStatus { oom_killed, ..ContainerStatus::default() });
-        self.world.commit(vec![update(task)]);
+        self.world.apply(vec![update(task)]);
         self.reports.failures.record(&self.world.view);
     }
 
@@ -146,7 +146,7 @@ fn missing_node_report_leaves_problem_state_unknown() {
     assert_eq!(outcome(&swarm), (true, 1, true), "a new leader");
     swarm.world.cut("b");
     assert_eq!(outcome(&swarm), (true, 0, false));
-    swarm.world.change_node("b", |node| node.status.message = crate::model::Node::LEFT_MESSAGE.into());
+    swarm.world.change_node("b", |node| node.set_condition(crate::model::NodeCondition::Left, "gone"));
     assert_eq!((outcome(&swarm), swarm.listed()), ((false, 0, false), String::new()));
 }
 
@@ -154,7 +154,7 @@ fn missing_node_report_leaves_problem_state_unknown() {
 fn status_reports_disk_problem_at_configured_threshold_instead_of_default() {
     let mut swarm = Swarm::new();
     let settings = ProblemSettings { threshold: Some(89), delay_ns: None };
-    swarm.world.commit(vec![swarm.world.view.put_record(Kind::Disk.name(), settings)]);
+    swarm.world.apply(vec![swarm.world.view.put_record(Kind::Disk.name(), settings)]);
     assert_eq!(swarm.listed(), "disk a, disk b, disk c");
     assert!(Kind::Disk.check_threshold(101).is_err() && Kind::NodeDown.check_threshold(1).is_err());
 }

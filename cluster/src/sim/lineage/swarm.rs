@@ -84,7 +84,7 @@ impl Swarm {
             backup_targets: vec![target],
             ..Cluster::default()
         };
-        swarm.world.commit(vec![create(cluster)]);
+        swarm.world.apply(vec![create(cluster)]);
         let annotations = Some(Annotations { name: "password".into(), ..Default::default() });
         let secret =
             CreateBlobRequest { kind: BlobKind::Secret.into(), annotations, data: "x".into(), ..Default::default() };
@@ -103,7 +103,7 @@ impl Swarm {
             Release::Current => distrust_saved_volumes(state, self.world.now_ns()),
             Release::V0_2 => state.volume_copies().values().map(|copy| unconfirmed(copy)).collect(),
         };
-        actions.into_iter().for_each(|action| swarm.world.commit(vec![action]));
+        actions.into_iter().for_each(|action| swarm.world.apply(vec![action]));
         state.nodes().keys().for_each(|node| swarm.world.cut(node));
         swarm.next_node = self.next_node;
         (0..NODES).for_each(|_| swarm.add_node());
@@ -263,7 +263,7 @@ impl Swarm {
         for reconciler in reconcilers.all() {
             let decision = reconciler.decide(&self.world.view, self.world.now_ns(), &mut || self.world.rng.id());
             wake_ns = wake_ns.min(decision.wake_at.unwrap_or(i64::MAX));
-            decision.changes.into_iter().for_each(|unit| self.world.commit(unit));
+            decision.changes.into_iter().for_each(|unit| self.world.apply(unit));
         }
         self.world.reconcilers = reconcilers;
         wake_ns
@@ -289,7 +289,7 @@ impl Swarm {
                     self.judge_start(oracle, task);
                 }
                 if let Some(task) = status.and_then(|status| apply_report(task, &status, now_ns)) {
-                    self.world.commit(vec![update(task)]);
+                    self.world.apply(vec![update(task)]);
                 }
             }
         }
@@ -326,7 +326,7 @@ impl Swarm {
                 self.execute(oracle, node, operation, &step)
             });
             let result = result.unwrap_or_else(|error| VolumeStepResult { error, ..VolumeStepResult::default() });
-            self.world.commit(job.record_result(&view, &result, 0, self.world.now_ns()));
+            self.world.apply(job.record_result(&view, &result, 0, self.world.now_ns()));
         }
     }
 
@@ -335,7 +335,7 @@ impl Swarm {
             let result = self.answer_probe(&probe);
             let actions = self.planner.finish(&self.world.view, &probe, Some(&result)).concat();
             if !actions.is_empty() {
-                self.world.commit(actions);
+                self.world.apply(actions);
             }
         }
     }

@@ -86,7 +86,7 @@ fn removing_stack_during_atomic_deploy_deletes_history_and_restores_no_service()
 fn swarm_snapshot_restore_marks_in_progress_stack_deploy_as_failed() {
     let mut site = Site::with(&shop("m1", one("v1")));
     site.start(&shop("m2", one("v2"))).unwrap();
-    site.world.commit(abort_saved_releases(&site.world.view, site.world.now_ns()));
+    site.world.apply(abort_saved_releases(&site.world.view, site.world.now_ns()));
     site.ticks(20);
     assert_eq!((site.release().state(), site.running("app")), (ReleaseState::Failed, vec!["v1"]));
 }

@@ -5,8 +5,8 @@ use tonic::Request;
 use super::fixture::*;
 use crate::api::backup_control_server::BackupControl;
 use crate::api::volume_control_server::VolumeControl;
-use crate::api::*;
 use crate::model::ServiceSpec;
+use crate::proto::*;
 
 #[test]
 fn backup_check_marks_backup_with_corrupt_snapshot_failed_until_next_success() {

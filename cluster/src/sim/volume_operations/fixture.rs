@@ -10,10 +10,10 @@ use tonic::{Request, Response, Status};
 use crate::api::backup_control_server::BackupControl;
 use crate::api::control_server::Control;
 use crate::api::volume_control_server::VolumeControl;
-use crate::api::*;
 use crate::catalog::{self, BackupRequest, Snapshot};
 use crate::control::ControlService;
 use crate::model::{Cluster, ServiceSpec};
+use crate::proto::*;
 use crate::sim::volumes::stateful;
 use crate::sim::{SECOND, World};
 use crate::store::{LEVEL, Store, update};
@@ -50,7 +50,7 @@ pub(super) fn call<T>(
 
 pub(super) fn add_target(world: &mut World, level: u32) -> Arc<Listing> {
     let target = BackupTarget { name: TARGET.into(), password_secret: "password".into(), ..Default::default() };
-    world.commit(vec![update(Cluster {
+    world.apply(vec![update(Cluster {
         level,
         backup_targets: vec![target],
         ..Cluster::clone(world.view.cluster().unwrap())
@@ -151,7 +151,7 @@ impl Site {
             for (node, action) in &job.steps {
                 result = self.execute(node, build_step(&view, job.operation(&view).unwrap(), *action).unwrap());
             }
-            self.world.commit(job.record_result(&self.world.view, &result, 0, self.world.now_ns()));
+            self.world.apply(job.record_result(&self.world.view, &result, 0, self.world.now_ns()));
         }
     }
 
@@ -281,6 +281,6 @@ impl Site {
     pub(super) fn edit_data(&mut self, edit: impl FnOnce(&mut VolumeData)) {
         let mut data: VolumeData = self.world.view.record("data@node0").cloned().unwrap_or_default();
         edit(&mut data);
-        self.world.commit(vec![self.world.view.put_record("data@node0", data)]);
+        self.world.apply(vec![self.world.view.put_record("data@node0", data)]);
     }
 }

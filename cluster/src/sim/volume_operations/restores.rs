@@ -5,8 +5,8 @@ use tonic::Request;
 use super::fixture::*;
 use crate::api::VolumeOperationKind::{Move, Prune, SwarmBackup};
 use crate::api::backup_control_server::BackupControl;
-use crate::api::*;
 use crate::catalog::Snapshot;
+use crate::proto::*;
 use crate::sim::{SECOND, scale};
 use crate::store::VOLUMES_SINCE;
 use crate::volumes::distrust_saved_volumes;
@@ -131,7 +131,7 @@ fn resume(site: &mut Site, is_drill: bool) -> Result<BackupWriter, String> {
 }
 
 fn restore_swarm(site: &mut Site) {
-    site.world.commit(distrust_saved_volumes(&site.world.view, site.world.now_ns()));
+    site.world.apply(distrust_saved_volumes(&site.world.view, site.world.now_ns()));
 }
 
 #[test]

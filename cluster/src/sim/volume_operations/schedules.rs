@@ -2,7 +2,7 @@
 
 use super::fixture::*;
 use crate::api::VolumeOperationKind::Move;
-use crate::api::*;
+use crate::proto::*;
 use crate::sim::SECOND;
 use crate::store::{create, update};
 
@@ -11,7 +11,7 @@ fn backup_status_is_tracked_per_node_when_two_volumes_share_a_replica_number() {
     let mut site = Site::new(database(2, &["data"]));
     let mut second = site.world.view.copies_of_volume("data").find(|copy| copy.slots == ["s.2"]).unwrap().clone();
     second.slots.insert(0, "removed.1".into());
-    site.world.commit(vec![update(second.clone())]);
+    site.world.apply(vec![update(second.clone())]);
     assert!(site.health("data").iter().all(|health| health.is_scheduled && health.last_good_ns == 0));
     site.run_after(HOUR);
     assert_eq!(site.backups().len(), 2);
@@ -46,7 +46,7 @@ fn backup_status_keeps_last_success_after_move_or_rename_but_not_for_new_data() 
 #[test]
 fn backup_status_ignores_skep_0_2_backup_for_volume_created_by_newer_version() {
     let mut site = Site::new(database(1, &["data"]));
-    site.world.commit(vec![create(VolumeOperation {
+    site.world.apply(vec![create(VolumeOperation {
         id: "old".into(),
         phase: VolumePhase::Complete.into(),
         volumes: vec!["data".into()],

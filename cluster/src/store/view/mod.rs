@@ -11,11 +11,14 @@ use super::events::EventSubject;
 use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
 use super::requests::CompletedRequests;
-use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
+use super::{DETAILS_SINCE, schema_level};
 use crate::api::{Record, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
     ServiceId, Task, TaskId, TaskState,
+};
+use crate::proto::{
+    Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action,
 };
 
 #[cfg(test)]
@@ -328,8 +331,8 @@ impl View {
 
     /// Serializes the whole state, for writing to disk or sending to a follower.
     pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
-        fn all<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
-            table.values().map(|stored_object| Object::from(V::clone(stored_object).into()))
+        fn all<K: Ord, V: Clone + Into<Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
+            table.values().map(|stored_object| V::clone(stored_object).into())
         }
         let store_objects = all(&self.clusters)
             .chain(all(&self.nodes))
@@ -341,14 +344,13 @@ impl View {
             .chain(all(&self.volume_operations))
             .chain(all(&self.route_certificates))
             .chain(all(&self.route_authorities))
-            .chain(self.records.values().map(|record| Record::clone(record).into()))
+            .chain(all(&self.records))
             .chain(all(self.secrets_and_configs.objects_by_id()));
-        StoreSnapshot {
-            objects: store_objects.collect(),
-            version: self.version,
-            requests: self.requests.to_snapshot(),
-            version_base: self.base,
+        let mut objects: Vec<Object> = store_objects.collect();
+        if schema_level(self) < DETAILS_SINCE {
+            objects.iter_mut().for_each(Object::convert_to_view);
         }
+        StoreSnapshot { objects, version: self.version, requests: self.requests.to_snapshot(), version_base: self.base }
     }
 
     /// Rebuilds the store's state from a snapshot created by [`View::to_snapshot`].
@@ -368,10 +370,9 @@ impl View {
         view
     }
 
-    /// Returns the stored object `id` as a protobuf message. Returns `None` if it does not exist, or if it is a generic `Record`, which has
-    /// no `object::Object` variant.
-    pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<object::Object> {
-        fn to_proto<K: Ord, V: Clone + Into<object::Object>>(table: &Table<K, V>, id: &K) -> Option<object::Object> {
+    /// Returns the stored object `id` as a protobuf message. Returns `None` if it does not exist, or if it is a generic `Record`.
+    pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<Object> {
+        fn to_proto<K: Ord, V: Clone + Into<Object>>(table: &Table<K, V>, id: &K) -> Option<Object> {
             table.get(id).map(|stored_object| V::clone(stored_object).into())
         }
         match id {
@@ -472,13 +473,13 @@ impl View {
         if let Some(record) = object.record {
             return put_object(&mut self.records, *record, |record| &record.id);
         }
-        let Some(object) = object.object else { return };
+        let Object { object: Some(object), details, .. } = object else { return };
         match object {
             object::Object::Cluster(typed_object) => {
                 put_object(&mut self.clusters, Cluster::from(typed_object), |typed_object| &typed_object.id)
             }
-            object::Object::Node(typed_object) => self.insert_node(Node::from(typed_object)),
-            object::Object::Service(typed_object) => self.insert_service(Service::from(*typed_object)),
+            object::Object::Node(typed_object) => self.insert_node(Node::from_stored(typed_object, details)),
+            object::Object::Service(typed_object) => self.insert_service(Service::from_stored(*typed_object, details)),
             object::Object::Network(typed_object) => {
                 let object = Network::from(typed_object);
                 self.networks.upsert(object.id.clone(), object);
@@ -502,7 +503,7 @@ impl View {
                 let object = Blob::from(typed_object);
                 self.secrets_and_configs.upsert(object.id.clone(), object);
             }
-            object::Object::Task(typed_object) => self.insert_task(Task::from(*typed_object)),
+            object::Object::Task(typed_object) => self.insert_task(Task::from_stored(*typed_object, details)),
         }
     }
 

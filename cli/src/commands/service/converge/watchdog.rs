@@ -153,13 +153,11 @@ impl<'a> Watchdog<'a> {
 }
 
 /// Formats the name of the failed service and the cause of its failure on one line.
-pub(crate) fn describe_failure(ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
-    // Scripts match the start of Docker's messages.
-    let is_paused_message =
-        ["service update paused", "service rollback paused"].iter().any(|prefix| cause.starts_with(prefix));
+pub(crate) fn describe_failure(failure @ ReleaseFailure { service, cause, .. }: &ReleaseFailure) -> String {
+    // Scripts match the start of Docker's message for a paused update.
     printable::line(&match service.as_str() {
         "" => cause.clone(),
-        _ if is_paused_message => format!("{cause} (service {service})"),
+        _ if failure.kind() == ReleaseFailureKind::Paused => format!("{cause} (service {service})"),
         _ => format!("service {service}: {cause}"),
     })
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::join_all;
 use skep_base::error::{Error, chain_of};
-use skep_cluster::api::{VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
+use skep_cluster::api::{CheckReport, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use skep_cluster::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
 use skep_runtime::OperationEnd;
 use skep_volumes::{Access, Pass, Progress};
@@ -145,6 +145,7 @@ impl NodeVolumes {
             is_read_only: request.is_read_only,
             access: Access { url: repository.url, password: repository.password, credentials: repository.credentials },
             progress: progress.clone(),
+            has_restore_failed: Arc::default(),
             _guard: step_guard,
             active: Arc::clone(active_operation),
         })
@@ -166,7 +167,9 @@ impl NodeVolumes {
             VolumeAction::Install => Step::install,
             VolumeAction::Stage => Step::stage,
             VolumeAction::BackUp => Step::back_up,
-            VolumeAction::Download => Step::download,
+            VolumeAction::Download => {
+                return request_check_if_unreadable(step, step.run_on_thread(Step::download).await);
+            }
             VolumeAction::OpenRepository => Step::open_repository,
             VolumeAction::ListSnapshots => Step::list_snapshots,
             VolumeAction::RemoveSnapshots => {
@@ -175,7 +178,9 @@ impl NodeVolumes {
             }
             VolumeAction::Prune => Step::prune,
             VolumeAction::Check => Step::check,
-            VolumeAction::Verify => return verify::run(&self.machine, step, request).await,
+            VolumeAction::Verify => {
+                return request_check_if_unreadable(step, verify::run(&self.machine, step, request).await);
+            }
             VolumeAction::BackUpSwarm => return step.back_up_swarm().await,
             VolumeAction::Receive => {
                 let pull_future = async {
@@ -203,6 +208,19 @@ impl NodeVolumes {
                 tracing::warn!(image, %error, "cannot pull the image ahead of a volume move");
             }
         }
+    }
+}
+
+/// Makes the leader check the repository if a step has failed for good while it restored a snapshot.
+fn request_check_if_unreadable(
+    step: &Step,
+    result: Result<VolumeStepResult, ExecutorError>,
+) -> Result<VolumeStepResult, ExecutorError> {
+    match result {
+        Err(ExecutorError::Fatal(error)) if step.has_restore_failed.load(Ordering::Relaxed) => {
+            Ok(VolumeStepResult { error, check: Some(CheckReport::default()), ..VolumeStepResult::default() })
+        }
+        result => result,
     }
 }
 

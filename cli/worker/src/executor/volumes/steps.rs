@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures::TryStreamExt;
 use skep_base::error::{Error, Result, chain_of};
@@ -39,6 +40,7 @@ pub(super) struct Step {
     pub(super) policy: BackupPolicy,
     pub(super) access: Access,
     pub(super) progress: Progress,
+    pub(super) has_restore_failed: Arc<AtomicBool>,
     pub(super) _guard: OwnedMutexGuard<()>,
     pub(super) active: Arc<ActiveOperation>,
 }
@@ -241,7 +243,9 @@ impl Step {
     }
 
     pub(super) fn repository(&self) -> Result<RepositoryClient> {
-        Ok(RepositoryClient::open(&self.access, &self.progress)?.with_repairs(!self.is_read_only))
+        let mut repository = RepositoryClient::open(&self.access, &self.progress)?.with_repairs(!self.is_read_only);
+        repository.has_restore_failed = Arc::clone(&self.has_restore_failed);
+        Ok(repository)
     }
 
     fn writer(&self) -> BackupWriter {

@@ -1,9 +1,4 @@
 //! Generates the table of the release that introduced each field of the swarm's state.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "Cargo passes the output directory to build scripts in an environment \
-                         variable"
-)]
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,28 +6,9 @@ use std::fmt::Write;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind, MessageDescriptor};
 
-/// The protobuf definitions of earlier releases, oldest first. A release that extends the swarm's state must add the previous release's
-/// definitions here.
-const EARLIER_RELEASES: [&str; 3] =
-    ["tests/formats/first/wire", "tests/formats/second/wire", "tests/formats/third/wire"];
-
-fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=proto");
-    let load_pool = |directory| {
-        Ok::<_, Box<dyn Error>>(DescriptorPool::from_file_descriptor_set(protox::compile(
-            ["node.proto"],
-            [directory],
-        )?)?)
-    };
-    let earlier_pools = EARLIER_RELEASES.into_iter().map(load_pool).collect::<Result<Vec<_>, _>>()?;
-    let levels_path = std::path::Path::new(&std::env::var("OUT_DIR")?).join("levels.rs");
-    std::fs::write(levels_path, generate_schema_tables(&load_pool("proto")?, &earlier_pools)?)?;
-    Ok(())
-}
-
 /// Generates the Rust tables that `src/store/schema_version.rs` includes. They list every protobuf message that a store transaction can
 /// contain, and the skep release that introduced each field.
-fn generate_schema_tables(
+pub(crate) fn generate_schema_tables(
     current_pool: &DescriptorPool,
     earlier_pools: &[DescriptorPool],
 ) -> Result<String, Box<dyn Error>> {
