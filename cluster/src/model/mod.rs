@@ -24,6 +24,7 @@ mod proxy;
 mod resources;
 mod secret;
 mod service;
+mod slot_state;
 pub(crate) mod subnet;
 mod task;
 mod task_diff;
@@ -74,6 +75,8 @@ pub(crate) use proxy::{ROUTES_SINCE, proxy_node_filter};
 pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};
+pub use slot_state::SlotState;
+pub(crate) use slot_state::{CRASH_LOOP_FAILURES, CRASH_LOOP_WINDOW_NS, SHORT_RUN_NS};
 pub use task::{
     GRACE_DEFAULT_NS, NetworkAttachment, NetworkAttachmentSpec, RESTART_DELAY_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS,
     Task, TaskSlot, TaskSpec,

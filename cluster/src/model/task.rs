@@ -8,7 +8,7 @@ use super::service::host_ports;
 use super::task_reason::TaskDetails;
 use super::{
     Annotations, ContainerSpec, ContainerStatus, Endpoint, LogDriver, Meta, Mount, NetworkId, NodeId, Placement,
-    PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, TaskId, TaskReason, TaskState,
+    PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, SlotState, TaskId, TaskReason, TaskState,
 };
 use crate::api::MountType;
 
@@ -16,7 +16,7 @@ use crate::api::MountType;
 pub const RESTART_DELAY_DEFAULT_NS: i64 = 5 * SECOND_NS;
 /// Default restart backoff limit for new services.
 pub const RESTART_DELAY_MAX_DEFAULT_NS: i64 = 60 * SECOND_NS;
-/// A task that ran this long before failing resets the count of consecutive failures.
+/// A task that ran this long before it ended resets the count of consecutive failures.
 const HEALTHY_AFTER_NS: i64 = 30 * SECOND_NS;
 /// Default grace period between the stop signal and the forced kill.
 pub const GRACE_DEFAULT_NS: i64 = 10 * SECOND_NS;
@@ -302,16 +302,10 @@ impl Task {
 
     /// The number of consecutive failures in this task's slot, including its own.
     pub(crate) fn consecutive_failure_count(&self) -> u32 {
+        let earlier_failures = if self.run_time_ns() >= HEALTHY_AFTER_NS { 0 } else { self.failures };
         match self.state() {
             TaskState::Complete => 0,
-            _ if self.was_ended_by_platform() => self.failures,
-            TaskState::Failed | TaskState::Rejected => {
-                let ran_ns = self.applied_at_ns().saturating_sub(self.status.running_at_ns);
-                let was_healthy = self.status.running_at_ns != 0 && ran_ns >= HEALTHY_AFTER_NS;
-                if was_healthy { 1 } else { self.failures.saturating_add(1) }
-            }
-            // The task was stopped, or must move to another node.
-            _ => self.failures,
+            _ => earlier_failures.saturating_add(self.has_failed().into()),
         }
     }
 
@@ -319,7 +313,7 @@ impl Task {
     /// replaced if it has already failed.
     pub fn crash_loop_until_ns(&self) -> Option<i64> {
         let is_backing_off = self.desired_state == TaskState::Ready && self.not_before_ns != 0;
-        (is_backing_off && self.consecutive_failure_count() > 1).then_some(self.not_before_ns)
+        (is_backing_off && SlotState::of(self, &[], self.not_before_ns).is_crash_loop()).then_some(self.not_before_ns)
     }
 
     /// When the task last made progress towards running, in nanoseconds since the epoch; `None` if it is running or is not meant to run.
@@ -566,6 +560,7 @@ mod tests {
         assert_eq!(ended(TaskState::Failed, 29), 4);
         assert_eq!(ended(TaskState::Failed, 30), 1);
         assert_eq!(ended(TaskState::Complete, 1), 0);
+        assert_eq!((ended(TaskState::Shutdown, 29), ended(TaskState::Shutdown, 30)), (3, 0));
         assert_eq!(ended(TaskState::Running, 1), 3, "its node is lost");
         let never_ran = TaskStatus { state: TaskState::Rejected, applied_at_ns: 1 << 60, ..TaskStatus::default() };
         assert_eq!(Task { status: never_ran, ..Task::default() }.consecutive_failure_count(), 1);
@@ -577,8 +572,8 @@ mod tests {
             let waiting = Task { failures, desired_state: TaskState::Ready, not_before_ns: 9, ..Task::default() };
             Task { status: status(state), ..waiting }.crash_loop_until_ns()
         };
-        assert_eq!((until(1, TaskState::Preparing), until(2, TaskState::Preparing)), (None, Some(9)));
-        assert_eq!((until(0, TaskState::Rejected), until(1, TaskState::Rejected)), (None, Some(9)));
+        assert_eq!((until(2, TaskState::Preparing), until(3, TaskState::Preparing)), (None, Some(9)));
+        assert_eq!((until(1, TaskState::Rejected), until(2, TaskState::Rejected)), (None, Some(9)));
     }
 
     #[test]

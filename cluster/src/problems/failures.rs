@@ -4,22 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use itertools::Itertools;
-use skep_common::duration::SECOND_NS;
 use skep_common::human::binary_size;
 
 use super::{Context, Evaluation, Kind, Object};
-use crate::model::{RestartCondition, Service, ServiceId, Task, TaskSlot, TaskSpec, TaskState};
+use crate::model::{CRASH_LOOP_WINDOW_NS, Service, ServiceId, SlotState, Task, TaskSlot, TaskSpec};
 use crate::store::View;
-
-/// The time in which failures count towards a crash loop.
-const WINDOW_NS: i64 = 600 * SECOND_NS;
-/// A crash loop has ended when a task has run twice as long as any failed one, and this much longer.
-const RECOVERY_NS: i64 = 60 * SECOND_NS;
-/// A task that ends sooner than this is assumed to have done no work.
-pub(super) const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
-/// A service that exits with 0 and has a longer restart delay than this is treated as a periodic job, not as failing.
-const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
 
 /// The failed tasks that this leader has seen. They are kept here because the task history limit may remove them from the store.
 #[derive(Debug, Clone, Default)]
@@ -38,7 +27,7 @@ impl FailureLog {
             Some(changes) => changes.tasks.iter().filter_map(|id| view.tasks().get(id)).collect(),
             None => view.tasks().values().collect(),
         };
-        for task in changed_tasks.into_iter().filter(|task| has_failed(task)) {
+        for task in changed_tasks.into_iter().filter(|task| task.has_failed()) {
             let slot = self.tasks.entry(task.service_id.clone()).or_default().entry(task.task_slot()).or_default();
             slot.retain(|other| other.id != task.id);
             slot.push(task.clone());
@@ -53,7 +42,7 @@ impl FailureLog {
 
     /// Drops the failures that no longer count towards a problem.
     pub(super) fn expire(&mut self, view: &View, now_ns: i64) {
-        let limit_ns = WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
+        let limit_ns = CRASH_LOOP_WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
         self.tasks.retain(|id, failures_by_slot| {
             failures_by_slot.retain(|_, tasks| {
                 tasks.retain(|task| task.applied_at_ns().abs_diff(now_ns) < limit_ns);
@@ -64,27 +53,11 @@ impl FailureLog {
     }
 }
 
-/// Whether the task ended by its own fault. That includes a server that exits with 0 as soon as it starts.
-pub(super) fn has_failed(task: &Task) -> bool {
-    if task.state() != TaskState::Complete {
-        return task.has_exited() && !task.was_ended_by_platform();
-    }
-    let policy = task.spec.restart_policy();
-    task.job_iteration.is_none()
-        && policy.condition == RestartCondition::Any
-        && policy.backoff_after_failures(0) < TIMER_DELAY_NS
-        && run_time_ns(task) < SHORT_RUN_NS
-}
-
 fn is_oom_kill(task: &Task) -> bool {
     task.status.container.as_ref().is_some_and(|container| container.oom_killed)
 }
 
-fn run_time_ns(task: &Task) -> i64 {
-    if task.status.running_at_ns == 0 { 0 } else { task.applied_at_ns().saturating_sub(task.status.running_at_ns) }
-}
-
-/// The failed tasks of one service by slot, oldest first.
+/// The tasks of one service by slot, including the failed ones that the task history has dropped.
 pub(super) struct Failures<'a>(BTreeMap<TaskSlot, Vec<&'a Task>>);
 
 impl<'a> Failures<'a> {
@@ -98,55 +71,37 @@ impl<'a> Failures<'a> {
             .flat_map(|failures_by_slot| failures_by_slot.values().flatten());
         let removed_tasks =
             recorded_failures.map(|task| &**task).filter(|task| !context.view.tasks().contains_key(&task.id));
-        let failed_tasks = tasks.iter().copied().filter(|task| has_failed(task)).chain(removed_tasks);
-        let mut failures_by_slot: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for task in failed_tasks.sorted_by_key(|task| task.creation_order_key()) {
-            failures_by_slot.entry(task.task_slot()).or_default().push(task);
+        let mut tasks_by_slot: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for task in tasks.iter().copied().chain(removed_tasks) {
+            tasks_by_slot.entry(task.task_slot()).or_default().push(task);
         }
-        Self(failures_by_slot)
+        Self(tasks_by_slot)
     }
 
-    /// The failed attempts to run this task in its slot, oldest first.
-    fn attempts(&self, task: &Task) -> impl DoubleEndedIterator<Item = &'a Task> {
-        let failed_tasks = self.0.get(&task.task_slot()).into_iter().flatten().copied();
-        failed_tasks
-            .filter(|failed_task| failed_task.job_iteration == task.job_iteration && failed_task.spec == task.spec)
+    fn slot_tasks(&self, task: &Task) -> &[&'a Task] {
+        self.0.get(&task.task_slot()).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn last_reason(&self, task: &Task) -> &'a str {
-        self.attempts(task).next_back().map_or("the task history no longer has the reason", Task::end_reason)
+        let last_failure = task.failed_attempts(self.slot_tasks(task)).pop();
+        last_failure.map_or("the task history no longer has the reason", Task::end_reason)
+    }
+
+    pub(super) fn slot_state(&self, context: Context<'_>, task: &Task) -> SlotState {
+        SlotState::with_threshold(task, self.slot_tasks(task), context.now_ns, Kind::CrashLoop.threshold(context.view))
     }
 
     /// Describes the crash loop that a slot's current task is in, if it is in one.
-    pub(super) fn crash_loop(&self, check_context: Context<'_>, task: &Task) -> Option<String> {
-        if !task.is_desired_to_run() || task.has_completed() {
-            return None;
-        }
-        // `task.failures` alone is not enough: a task inherits that count when it is moved or restarted after a reboot, however old the
-        // failures are.
-        let last_failure = self.attempts(task).next_back()?;
-        let was_moved = task.not_before_ns == 0 && task.spec.restart_policy().backoff_after_failures(task.failures) > 0;
-        if was_moved || task.meta.created_at_ns.saturating_sub(last_failure.applied_at_ns()) > WINDOW_NS {
-            return None;
-        }
-        let recent_failures = self
-            .attempts(task)
-            .filter(|attempt| check_context.age_ns(attempt.applied_at_ns()) < WINDOW_NS)
-            .collect_vec();
-        // The task's stored failure count also covers restart delays that are too long for the crash loop's time window.
-        let count = (recent_failures.len() as u64).max(task.failures.into());
-        let longest_ns = recent_failures.iter().map(|task| run_time_ns(task)).max().unwrap_or(0);
-        let has_recovered = task.state() == TaskState::Running
-            && check_context.age_ns(task.status.running_at_ns)
-                >= longest_ns.saturating_mul(2).saturating_add(RECOVERY_NS);
-        (!has_recovered && count >= Kind::CrashLoop.threshold(check_context.view))
-            .then(|| format!("its tasks keep failing: {}", last_failure.end_reason()))
+    pub(super) fn crash_loop(&self, context: Context<'_>, task: &Task) -> Option<String> {
+        (task.is_desired_to_run() && self.slot_state(context, task).is_crash_loop())
+            .then(|| format!("its tasks keep failing: {}", self.last_reason(task)))
     }
 
     pub(super) fn check_memory(&self, context: Context<'_>, service: &Service, evaluation: &mut Evaluation) {
         let memory_limit_of = |spec: &TaskSpec| spec.resources.limits.memory_bytes;
         let oom_kills = self.0.values().flatten().filter(|task| {
             is_oom_kill(task)
+                && task.has_failed()
                 && memory_limit_of(&task.spec) == memory_limit_of(&service.spec.task)
                 && context.age_ns(task.applied_at_ns()) < Kind::OutOfMemory.threshold_ns(context.view)
         });

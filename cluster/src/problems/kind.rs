@@ -93,7 +93,7 @@ kinds! {
     VolumeData "volume-data", 0, None, "a volume does not have the data that its service needs";
     ServiceDown "service-down", 120, None, "no task of a service runs";
     ServiceDegraded "service-degraded", 120, None, "some tasks of a service do not run";
-    CrashLoop "crash-loop", 0, Some((3, Unit::Failures)), "a service's tasks keep failing";
+    CrashLoop "crash-loop", 0, Some((crate::model::CRASH_LOOP_FAILURES, Unit::Failures)), "a service's tasks keep failing";
     OutOfMemory "out-of-memory", 0, Some((600, Unit::Seconds)), "a task was recently killed for lack of memory";
     UpdateFailed "update-failed", 0, None, "an update has paused, or was rolled back automatically";
     UpdateWaiting "update-waiting", 600, Some((600, Unit::Seconds)), "an update cannot continue by itself";

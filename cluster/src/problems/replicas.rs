@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use skep_common::duration::SECOND_NS;
 
-use super::failures::{SHORT_RUN_NS, has_failed};
 use super::services::{State, Subject, Summary};
 use super::{Evaluation, Kind, Object};
-use crate::model::{Mode, Node, NodeAvailability, Service, Task, TaskSlot, TaskState, UpdateState};
+use crate::model::{
+    Mode, Node, NodeAvailability, SHORT_RUN_NS, Service, SlotState, Task, TaskSlot, TaskState, UpdateState,
+};
 use crate::orchestrator::restart::restart_policy_allows_restart;
 
 /// A backup or a clone may pause the users of a volume for two minutes.
@@ -136,7 +137,7 @@ fn count_global_replicas<'a>(
     let mut replica_counts = Tally::default();
     for node in nodes.iter().filter(|node| node.may_keep_tasks()) {
         let tasks = slots.get(&TaskSlot::Node(node.id.clone())).map_or(&[][..], Vec::as_slice);
-        if node.may_take_tasks() || tasks.iter().any(|task| task.is_desired_to_run() || has_failed(task)) {
+        if node.may_take_tasks() || tasks.iter().any(|task| task.is_desired_to_run() || task.has_failed()) {
             replica_counts.add(judge_slot(subject, tasks, node.meta.updated_at_ns), 1);
         }
     }
@@ -158,7 +159,7 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
     // The RUNNING state alone is not enough, because a task in a crash loop runs briefly on each attempt.
     let is_stable = |task: &Task| {
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
-            || task.failures < 2 && service_context.failures.crash_loop(context, task).is_none()
+            || service_context.failures.slot_state(context, task) == SlotState::Running
     };
     if tasks
         .iter()
@@ -186,7 +187,7 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
         let serves_ports = !service_context.service.route_ports().is_empty()
             || !service_context.service.spec.endpoint.ports.is_empty();
         return match task.state() {
-            TaskState::Complete if will_not_restart && !serves_ports && !has_failed(task) => Replica::Finished,
+            TaskState::Complete if will_not_restart && !serves_ports && !task.has_failed() => Replica::Finished,
             _ if will_not_restart => {
                 broken_replica(format!("its restart policy does not replace a task: {}", task.end_reason()), node)
             }
@@ -206,9 +207,9 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
     }
     // A nonzero failure count alone does not mean that this task is a retry, because a task moved to another node inherits that count. Only
     // a retry also has a restart delay (`not_before_ns`).
-    let is_retry =
-        previous_task.map_or(task.failures > 0 && task.not_before_ns != 0, |it| has_failed(it) && it.spec == task.spec);
-    if has_failed(task) || is_retry {
+    let is_retry = previous_task
+        .map_or(task.failures > 0 && task.not_before_ns != 0, |it| it.has_failed() && it.spec == task.spec);
+    if task.has_failed() || is_retry {
         return broken_replica(service_context.failures.last_reason(task).to_owned(), "");
     }
     match task.waits_out.as_str() {

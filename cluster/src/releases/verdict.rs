@@ -9,18 +9,13 @@ use skep_common::duration::SECOND_NS;
 
 use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
 use crate::model::{
-    HISTORY_DEFAULT, Mode, Service, ServiceTasks, Task, TaskReason, TaskSlot, TaskState, UpdateState, updated_in_place,
+    CRASH_LOOP_FAILURES, HISTORY_DEFAULT, Mode, Service, ServiceTasks, SlotState, Task, TaskReason, TaskSlot,
+    TaskState, UpdateState, updated_in_place,
 };
 use crate::orchestrator::conditions::{Condition, check_dependency};
 use crate::orchestrator::slots::task_may_still_run;
 use crate::store::{AdmissionState, View};
 
-/// With this many failures, a service's slot is in a crash loop.
-const CRASH_LOOP_FAILURES: usize = 2;
-/// The crash loop threshold for a job, which often retries until its database is up.
-const JOB_CRASH_LOOP_FAILURES: usize = 4;
-/// A task has recovered from a crash loop once it has run for twice as long as any failed attempt, plus this margin.
-const RECOVERY_MARGIN_NS: i64 = 10 * SECOND_NS;
 /// Time for a node to report that it cannot change a running container.
 const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
 
@@ -117,8 +112,7 @@ struct Judge<'a> {
     view: &'a View,
     service: &'a Service,
     tasks: ServiceTasks<'a>,
-    /// The tasks of each slot that exited by themselves.
-    exited: BTreeMap<TaskSlot, Vec<&'a Task>>,
+    tasks_by_slot: BTreeMap<TaskSlot, Vec<&'a Task>>,
     now_ns: i64,
     /// The number of task slots whose task is stable, or has ended and gets no replacement.
     settled: usize,
@@ -128,12 +122,12 @@ struct Judge<'a> {
 impl<'a> Judge<'a> {
     fn new(view: &'a View, service: &'a Service, now_ns: i64) -> Self {
         let all_tasks = || view.tasks_of_service(&service.id).map(|task| &**task);
-        let mut exited_by_slot: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
-        for task in all_tasks().filter(|task| task.has_exited() && !task.was_ended_by_platform()) {
-            exited_by_slot.entry(task.task_slot()).or_default().push(task);
+        let mut tasks_by_slot: BTreeMap<TaskSlot, Vec<&Task>> = BTreeMap::new();
+        for task in all_tasks() {
+            tasks_by_slot.entry(task.task_slot()).or_default().push(task);
         }
         let tasks = ServiceTasks::new(service, all_tasks().map(|task| (task, view.node_of(task))));
-        Self { view, service, tasks, exited: exited_by_slot, now_ns, settled: 0, recheck_at_ns: None }
+        Self { view, service, tasks, tasks_by_slot, now_ns, settled: 0, recheck_at_ns: None }
     }
 
     fn all_tasks(&self) -> impl Iterator<Item = &'a Task> + use<'a> {
@@ -220,8 +214,14 @@ impl<'a> Judge<'a> {
             return Vec::new();
         }
         let slots = self.eligible_node_slots().into_iter().filter(|slot| !newest_tasks.contains_key(slot));
-        let last_attempts =
-            slots.filter_map(|slot| self.exited.get(&slot)?.iter().copied().max_by_key(|it| it.creation_order_key()));
+        let last_attempts = slots.filter_map(|slot| {
+            self.tasks_by_slot
+                .get(&slot)?
+                .iter()
+                .copied()
+                .filter(|it| exited_by_itself(it))
+                .max_by_key(|it| it.creation_order_key())
+        });
         last_attempts.filter(|task| !self.view.is_task_outdated(self.service, task)).collect()
     }
 
@@ -313,14 +313,9 @@ impl<'a> Judge<'a> {
         let is_rollback =
             matches!(service.update_state(), UpdateState::RollbackStarted | UpdateState::RollbackCompleted);
         let monitor_ns = service.monitor_period_ns(is_rollback);
-        // After a crash loop, only a run that outlasts the previous one shows a recovery.
-        let last_failure = self.failed_attempts(task).pop().filter(|_| task.failures as usize >= CRASH_LOOP_FAILURES);
-        let last_failure = last_failure.filter(|last_failure| last_failure.status.running_at_ns != 0);
-        let last_run_ns = last_failure.map_or(0, |last_failure| {
-            last_failure.applied_at_ns().saturating_sub(last_failure.status.running_at_ns).max(0)
-        });
         let changed_at_ns = task.meta.updated_at_ns.min(service.meta.updated_at_ns);
-        self.has_elapsed(task.status.running_at_ns, monitor_ns.saturating_add(last_run_ns))
+        self.slot_state(task).is_serving()
+            && self.has_elapsed(task.status.running_at_ns, monitor_ns)
             && self.has_elapsed(changed_at_ns, monitor_ns.min(IN_PLACE_REPORT_NS))
             && updated_in_place(service, task, self.view.node_of(task)).is_none()
     }
@@ -338,9 +333,9 @@ impl<'a> Judge<'a> {
                 None,
             );
         }
-        let failed_tasks = self.failed_attempts(task);
+        let failed_tasks = Vec::from_iter(task.attempts(self.slot_tasks(task)).filter(|it| exited_by_itself(it)));
         let reason = failed_tasks.last().map_or("see `skep service events`", |last_failure| last_failure.end_reason());
-        if self.is_crash_loop(task, &failed_tasks) {
+        if self.restarts_endlessly(task, failed_tasks.len()) {
             return Finding::new(
                 ServiceOutcome::Stalled,
                 format!("its tasks keep failing: {reason}"),
@@ -355,36 +350,31 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The exited tasks of the slot that had this task's spec, oldest first.
-    fn failed_attempts(&self, task: &Task) -> Vec<&'a Task> {
-        let mut failed_tasks = self.exited.get(&task.task_slot()).cloned().unwrap_or_default();
-        failed_tasks.retain(|other| other.job_iteration == task.job_iteration && other.spec == task.spec);
-        failed_tasks.sort_by_key(|other| other.creation_order_key());
-        failed_tasks
+    fn slot_tasks(&self, task: &Task) -> &[&'a Task] {
+        self.tasks_by_slot.get(&task.task_slot()).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the replica is in a crash loop: its tasks have failed repeatedly, and the current task has not yet run longer than the
-    /// failed ones did.
-    fn is_crash_loop(&mut self, task: &Task, failed_tasks: &[&Task]) -> bool {
-        let (policy, is_job) = (task.spec.restart_policy(), self.service.spec.mode.is_job());
-        if is_job && policy.max_attempts > 0 && policy.window_ns == 0 {
+    fn slot_state(&mut self, task: &Task) -> SlotState {
+        let state = SlotState::of(task, self.slot_tasks(task), self.now_ns);
+        // A slot recovers as time passes, without a change in the store.
+        if state.is_crash_loop() || task.is_running_as_desired() && !state.is_serving() {
+            self.has_elapsed(self.now_ns, SECOND_NS);
+        }
+        state
+    }
+
+    /// Whether the slot's restarts count as time without progress.
+    fn restarts_endlessly(&mut self, task: &Task, exit_count: usize) -> bool {
+        let policy = task.spec.restart_policy();
+        if self.service.spec.mode.is_job() && policy.max_attempts > 0 && policy.window_ns == 0 {
             return false;
         }
-        let threshold = if is_job { JOB_CRASH_LOOP_FAILURES } else { CRASH_LOOP_FAILURES };
-        // `task.failures` is reset by a long run or by exit code 0, so also count the failed tasks in the task history. The swarm's task
-        // history limit caps how many of those exist.
+        // The wait must also end if the exits are no failures, or if the task history is too short to show a crash loop.
         let history_limit = self.view.cluster().map_or(HISTORY_DEFAULT, |cluster| cluster.history_limit());
-        let retained_count = usize::try_from(history_limit).map_or(usize::MAX, |limit| limit.saturating_sub(1));
-        let failure_count = failed_tasks.len().max(task.failures as usize).max(usize::from(task.not_before_ns != 0));
-        if failure_count < retained_count.clamp(1, threshold) {
-            return false;
-        }
-        if task.desired_state != TaskState::Running || task.state() > TaskState::Running {
-            return true;
-        }
-        let longest_ns = failed_tasks.iter().map(|it| it.applied_at_ns().saturating_sub(it.waits_since_ns())).max();
-        let recovery_ns = longest_ns.unwrap_or(0).saturating_mul(2).saturating_add(RECOVERY_MARGIN_NS);
-        !self.has_elapsed(task.waits_since_ns(), recovery_ns)
+        let retained_count = u64::try_from(history_limit).map_or(u64::MAX, |limit| limit.saturating_sub(1));
+        let awaits_restart = task.has_exited() || task.desired_state == TaskState::Ready && task.not_before_ns != 0;
+        self.slot_state(task).is_crash_loop()
+            || awaits_restart && exit_count as u64 >= retained_count.min(CRASH_LOOP_FAILURES)
     }
 
     /// Whether `period_ns` has passed since `since_ns`. If not, schedules another check for the end of the period. A `since_ns` that is a
@@ -396,6 +386,10 @@ impl<'a> Judge<'a> {
         }
         period_elapsed
     }
+}
+
+fn exited_by_itself(task: &Task) -> bool {
+    task.has_exited() && !task.was_ended_by_platform()
 }
 
 pub(crate) fn waits_for_volume_operation(view: &View, task: &Task) -> bool {

@@ -48,9 +48,13 @@ fn wait(world: &mut World) -> (ServiceOutcome, ReleaseFailure) {
 
 /// Fails the tasks that have run for this many seconds.
 fn crash_after(world: &mut World, seconds: i64) {
+    end_after(world, seconds, TaskState::Failed);
+}
+
+fn end_after(world: &mut World, seconds: i64, state: TaskState) {
     let now_ns = world.now_ns();
     let due = world.up("web").into_iter().filter(|task| now_ns - task.status.running_at_ns >= seconds * SECOND);
-    let failed: Vec<_> = due.filter_map(|task| task.with_later_state(TaskState::Failed, "failed", now_ns)).collect();
+    let failed: Vec<_> = due.filter_map(|task| task.with_later_state(state, "ended", now_ns)).collect();
     for mut task in failed {
         task.status.applied_at_ns = now_ns;
         world.apply(vec![update(task)]);
@@ -186,4 +190,27 @@ fn convergence_check_reports_a_waiting_service_as_stalled_only_if_its_dependency
         world.add_service("web", ServiceSpec { after, ..replicated(1, "app") }).unwrap();
         assert_eq!(wait(&mut world).0, expected);
     }
+}
+
+#[test]
+fn convergence_check_reports_a_stall_for_endless_exits_that_are_no_crash_loop() {
+    for (delay, history_limit) in [(60, 5), (5, 1)] {
+        let mut spec = replicated(1, "app");
+        spec.task.restart = Some(RestartPolicy { delay_ns: Some(delay * SECOND), ..RestartPolicy::default() });
+        let mut world = world_with(spec, Fate::Completes);
+        let mut cluster = crate::model::Cluster::clone(world.view.cluster().unwrap());
+        cluster.spec.task_history_limit = Some(history_limit);
+        world.apply(vec![update(cluster)]);
+        assert_eq!(wait(&mut world).0, ServiceOutcome::Stalled, "{delay} s, {history_limit} tasks");
+    }
+}
+
+#[test]
+fn convergence_check_passes_for_a_worker_that_exits_with_0_after_each_batch() {
+    let mut world = world_with(replicated(1, "app"), Fate::Runs);
+    for _ in 0..90 {
+        end_after(&mut world, 8, TaskState::Complete);
+        world.tick();
+    }
+    assert_eq!(wait_with(&mut world, |world, _| end_after(world, 8, TaskState::Complete)).0, ServiceOutcome::Converged);
 }

@@ -4,14 +4,11 @@ use std::collections::BTreeMap;
 
 use super::copies::CopyEdits;
 use super::data;
-use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, Task, TaskState};
+use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, SlotState, Task, TaskState};
 use crate::orchestrator::{replace_task, shutdown_task_action};
 use crate::proto::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
 use crate::reconciler::IdSource;
 use crate::store::{ServiceSlot, View, remove, update};
-
-/// A volume move fails if a moved slot's tasks fail this many times in a row.
-const FAILURES_MAX: u32 = 3;
 
 /// The tasks that mount the operation's volumes on its nodes.
 pub(super) fn affected_tasks<'a>(view: &'a View, operation: &VolumeOperation) -> Vec<&'a Task> {
@@ -129,7 +126,9 @@ pub(super) fn judge_moved_tasks(view: &View, operation: &VolumeOperation) -> Ver
         if task.is_running_as_desired() && is_at_destination {
             let monitor_ns = service.spec.update.and_then(|config| config.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS);
             monitor_end_ns = monitor_end_ns.max(Some(task.status.running_at_ns.saturating_add(monitor_ns)));
-        } else if task.failures >= FAILURES_MAX || has_failed && !task.is_desired_to_run() {
+        } else if SlotState::of(task, &[], task.applied_at_ns()).is_crash_loop()
+            || has_failed && !task.is_desired_to_run()
+        {
             let (slot, node) = (task.slot_name(), view.node_name(&operation.destination));
             return Verdict::Failed(format!(
                 "{slot} does not stay running on {node}: see `skep service ps {}`",

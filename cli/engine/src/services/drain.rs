@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use skep_cluster::api::{
     GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation, VolumeOperationKind,
 };
-use skep_cluster::model::{Mode, Node, NodeAvailability, Service, Task, TaskReason, TaskState};
+use skep_cluster::model::{Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -19,8 +19,6 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// After this many consecutive task failures, the drain treats a replica slot as blocked.
-const FAILURES_MAX: u32 = 3;
 /// A replacement task is watched for its service's monitor period, but no longer than this.
 const MONITOR_MAX: Duration = Duration::from_secs(30);
 
@@ -201,12 +199,12 @@ impl DrainWatch {
         }
         let has_vacancy = (tasks_by_slot.values().filter(|tasks| is_slot_filled(tasks)).count() as u64) < replicas;
         // One blocked slot blocks the others, because only a limited number of slots may be unavailable at once.
-        let is_service_blocked = tasks.iter().any(|task| is_blocked(task));
+        let is_service_blocked = tasks_by_slot.values().any(|tasks| tasks.iter().any(|task| is_blocked(task, tasks)));
         for slot in &tracked_slots {
             let tasks = tasks_by_slot.get(slot).map_or(&[][..], Vec::as_slice);
             let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
                 Some(task) if task.state() == TaskState::Running && !self.is_here(task) => {
-                    if self.has_lasted(service, task) {
+                    if self.has_lasted(service, task) && slot_state(task, tasks).is_serving() {
                         continue;
                     }
                     remaining_work.can_progress = true;
@@ -227,7 +225,7 @@ impl DrainWatch {
 
 /// Whether a task blocks the drain because it cannot be scheduled, keeps failing, or has to stay on its node. Waiting for a volume
 /// operation does not count, because that ends by itself.
-fn is_blocked(task: &Task) -> bool {
+fn is_blocked(task: &Task, slot_tasks: &[&Task]) -> bool {
     task.is_desired_to_run()
         && match task.state() {
             TaskState::Running => {
@@ -236,8 +234,12 @@ fn is_blocked(task: &Task) -> bool {
             state if state < TaskState::Assigned && !task.status.err.is_empty() => {
                 !matches!(task.error_reason(), Some(TaskReason::VolumeOperation | TaskReason::PreviousTask))
             }
-            _ => task.failures >= FAILURES_MAX,
+            _ => slot_state(task, slot_tasks).is_crash_loop(),
         }
+}
+
+fn slot_state(task: &Task, slot_tasks: &[&Task]) -> SlotState {
+    SlotState::of(task, slot_tasks, i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX))
 }
 
 fn describe_wait<'a>(task: &'a Task, slot_tasks: &[&'a Task]) -> &'a str {

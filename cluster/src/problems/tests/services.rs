@@ -130,3 +130,24 @@ fn service_down_problem_names_the_dead_node_as_its_cause() {
         assert_eq!(swarm.evaluate().problems[1].caused_by_node, "b");
     }
 }
+
+#[test]
+fn deploy_and_status_agree_at_every_moment_on_whether_tasks_keep_failing() {
+    let mut swarm = Swarm::new();
+    swarm.create(replicated(1, "bad"), 0);
+    let mut answers = Vec::new();
+    for second in 0..200 {
+        if second == 60 {
+            swarm.world.set_fate("bad", Fate::Runs);
+        }
+        swarm.run(1);
+        let view = &swarm.world.view;
+        let verdict =
+            crate::releases::verdict::check_service(view, &view.services()["web"], u64::MAX, swarm.world.now_ns());
+        let is_stalled = verdict.check.outcome() == crate::api::ServiceOutcome::Stalled;
+        assert_eq!(is_stalled, swarm.listed().contains("crash-loop"), "after {second} s");
+        answers.push(is_stalled);
+    }
+    answers.dedup();
+    assert_eq!(answers, [false, true, false]);
+}
