@@ -77,7 +77,8 @@ impl Config {
             read: &read_file,
         };
         let load_result = Self::load(&tracking_request, Some(STACK_PLACEHOLDER));
-        let assumes_name = name_selects_file.get()
+        let assumes_name = name_selects_file.get() || load_result.is_err();
+        let blames_name = name_selects_file.get()
             || load_result.as_ref().is_err_and(|error| error.to_string().contains(STACK_PLACEHOLDER));
         let hint = format!("set {PROJECT_NAME} to the stack's name");
         let (mut config, context) = if assumes_name {
@@ -87,7 +88,10 @@ impl Config {
                 &tracking_request,
                 environment.get(PROJECT_NAME).map(String::as_str).filter(|name| !name.is_empty()),
             )
-            .map_err(|error| error.map_message(|message| format!("{message} (if the name is wrong, {hint})")))?
+            .map_err(|error| match load_result {
+                Err(first_error) if !blames_name => first_error,
+                _ => error.map_message(|message| format!("{message} (if the name is wrong, {hint})")),
+            })?
         } else {
             load_result?
         };

@@ -3,6 +3,7 @@
 mod conventions;
 mod documents;
 mod layers;
+mod message_text;
 mod side_effects;
 
 use std::fs;

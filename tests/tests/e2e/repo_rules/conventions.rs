@@ -24,11 +24,6 @@ fn product_code_does_not_hardcode_amd64() {
     );
 }
 
-#[test]
-fn product_code_does_not_match_on_error_message_text() {
-    assert_only_in("", r#"contains\("(not found|out of sequence|No such)|message\(\)\.contains\("#, &[]);
-}
-
 /// Variants, fields and trait methods cannot leave their definitions, and do not match.
 #[test]
 fn deprecated_items_are_in_the_compat_module_of_their_crate() {
