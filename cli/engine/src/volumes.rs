@@ -209,6 +209,8 @@ fn to_docker_volume(volume: &Volume) -> docker::Volume {
 
 /// The label by which Docker marks anonymous volumes.
 pub(crate) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+/// The label of a volume that `migrate docker` has copied. Its value is the source directory.
+pub(crate) const SOURCE_LABEL: &str = "skep.migrated-from";
 
 fn docker_labels(volume: &Volume) -> BTreeMap<String, String> {
     let anonymous_label = volume.anonymous.then(|| (ANONYMOUS_LABEL.to_owned(), String::new()));

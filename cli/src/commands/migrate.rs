@@ -38,19 +38,17 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
         let migration_plan = node.engine().plan_migration(&docker, &options).await?;
         Ok((docker, migration_plan))
     })?;
+    let plan_text = format_plan(&migration_plan);
+    let has_work = !args.dry_run && migration_plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
     if format.is_some() {
         plan_table(&migration_plan).print(format, None)?;
-        return Ok(0);
-    }
-    let plan_text = format_plan(&migration_plan);
-    let has_work = migration_plan.items.iter().any(|item| item.fate == MigrationAction::Comes);
-    if args.dry_run || args.force || !has_work {
+    } else if args.force || !has_work {
         output::print(&plan_text)?;
     }
-    if args.dry_run || !has_work || !args.force && !prompt_confirmation(&plan_text)? {
-        return Ok(0);
-    }
-    context::block_on(apply_plan(node, &docker, &migration_plan))
+    let is_confirmed = has_work && (args.force || prompt_confirmation(&plan_text)?);
+    let exit_code = if is_confirmed { context::block_on(apply_plan(node, &docker, &migration_plan))? } else { 0 };
+    migration_plan.check_data()?;
+    Ok(exit_code)
 }
 
 /// Applies the steps of a migration from Docker in order, continuing after errors.

@@ -3,11 +3,15 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::Value;
 use skep_tests::api::Api;
 use skep_tests::dockerd::Dockerd;
-use skep_tests::{Lab, Node, swarm};
+use skep_tests::{Finished, Lab, Node, swarm, wait_until};
+
+use crate::backup_origins::{read, write};
+use crate::volume_moves::skep;
 
 const IMAGE: &str = "busybox:1.28.3";
 
@@ -86,6 +90,110 @@ fn migrate_docker_rejects_remote_or_missing_daemon_and_invalid_flags() {
         .fails_saying(1, &["Cannot connect to the Docker daemon at unix:///nowhere"]);
     refused(&["--only", "plugins"]).fails_saying(1, &["use images, volumes, networks, containers or swarm"]);
     refused(&["--format", "json"]).fails_saying(1, &["add --dry-run"]);
+}
+
+/// Migrates from another node's Engine API, which stands in for Docker.
+fn start_from(source: &Api, node: &Node) -> Finished {
+    skep(node, &format!("migrate docker --force --start --from unix://{}", source.socket.display()))
+}
+
+#[track_caller]
+fn assert_refused(migration: &Finished, note: &str) {
+    assert!(migration.code == 1 && migration.stdout.contains(note), "{migration}");
+}
+
+#[test]
+fn migrate_docker_refuses_a_volume_that_it_did_not_copy() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    skep(old, "create --name app --network none -v data:/data busybox true").ok();
+    write(old, "data", "docker's");
+    skep(new, "volume create data").ok();
+    write(new, "data", "skep's");
+    assert_refused(&start_from(&source, new), "no record that it is a copy");
+    assert_eq!([read(new, "data"), skep(new, "ps -aq").ok()], ["skep's", ""]);
+
+    skep(new, "volume rm data").ok();
+    start_from(&source, new).ok();
+    assert_eq!(read(new, "data"), "docker's");
+}
+
+#[test]
+fn migrate_docker_refuses_a_copy_whose_original_has_changed() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    skep(old, "create --name app --network none -v data:/data busybox true").ok();
+    write(old, "data", "3 tickets");
+    start_from(&source, new).ok();
+    write(new, "data", "rehearsal");
+    assert!(start_from(&source, new).ok().starts_with("This is here already:"));
+
+    // No container shows this write, as after `docker compose down`.
+    write(old, "data", "7 tickets");
+    assert_refused(&start_from(&source, new), "docker has used volume data since it was copied");
+    assert_eq!(read(new, "data"), "rehearsal");
+
+    skep(new, &format!("rm -f {}", skep(new, "ps -aq --filter volume=data").ok())).ok();
+    skep(new, "volume rm data").ok();
+    start_from(&source, new).ok();
+    assert_eq!([read(new, "data"), skep(new, "wait app").ok()], ["7 tickets", "0"]);
+}
+
+#[test]
+fn migrated_service_waits_for_the_volume_on_a_worker() {
+    let lab = Lab::new(4).unwrap();
+    let [old_manager, old_worker, manager, worker] = [1, 2, 3, 4].map(|number| lab.node(number));
+    for (manager, worker) in [(old_manager, old_worker), (manager, worker)] {
+        swarm::init(manager);
+        swarm::join(manager, worker, "worker").ok();
+    }
+    let (of_manager, of_worker) =
+        (Api::serve(old_manager, "manager").unwrap(), Api::serve(old_worker, "worker").unwrap());
+    skep(old_manager, "config create settings /etc/debian_version").ok();
+    skep(old_manager, "service create -d --name db --constraint node.role==worker --mount src=data,dst=/data nginx")
+        .ok();
+    swarm::wait_running(old_manager, "db", 1);
+    write(old_worker, "data", "tickets");
+    skep(old_manager, "service scale -d db=0").ok();
+    wait_until(Duration::from_secs(60), "the task to be removed", || {
+        let tasks = skep(old_manager, "service ps -q db").ok() + &skep(old_worker, "ps -aq").ok();
+        tasks.is_empty().then_some(()).ok_or(tasks)
+    });
+
+    let mark = "node update --label-add migrated.db=true";
+    assert_refused(&start_from(&of_manager, manager), mark);
+    wait_until(Duration::from_secs(60), "the task to wait", || {
+        let reason = skep(manager, "service ps --format {{.Reason}} db").ok();
+        (reason == "no-suitable-node").then_some(()).ok_or(reason)
+    });
+    assert_refused(&start_from(&of_manager, manager), mark);
+    start_from(&of_worker, worker).ok();
+    skep(manager, &format!("{mark} node4")).ok();
+    assert_eq!(swarm::wait_running(manager, "db", 1)[0].node, "node4");
+    assert_eq!(read(worker, "data"), "tickets");
+    start_from(&of_manager, manager).ok();
+
+    // That was a rehearsal.
+    write(old_worker, "data", "more tickets");
+    assert_refused(&start_from(&of_worker, worker), "skep volume rm data");
+    skep(manager, "service rm db").ok();
+    wait_until(Duration::from_secs(60), "the volume to be unused", || {
+        skep(worker, "volume rm data").success().map_err(|error| error.to_string())
+    });
+    assert_refused(&start_from(&of_manager, manager), "--label-rm migrated.db");
+    assert_eq!(skep(manager, "service ls -q").ok(), "");
+    skep(manager, "node update --label-rm migrated.db node4").ok();
+    assert_refused(&start_from(&of_manager, manager), mark);
+    start_from(&of_worker, worker).ok();
+    skep(manager, &format!("{mark} node4")).ok();
+    swarm::wait_running(manager, "db", 1);
+    assert_eq!(read(worker, "data"), "more tickets");
+
+    skep(old_manager, "config rm settings").ok();
+    skep(old_manager, "config create settings /etc/os-release").ok();
+    assert_refused(&start_from(&of_manager, manager), "skep config rm settings");
 }
 
 /// Only in `make test-all`.

@@ -68,7 +68,7 @@ fn format_drift_warning(
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
-    label.starts_with(TOOL_LABEL_PREFIX) || label == super::INSTANCE_HASH
+    label.starts_with(TOOL_LABEL_PREFIX) || [super::INSTANCE_HASH, crate::volumes::SOURCE_LABEL].contains(&label)
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_key_ignored(key, is_requested)` holds.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skep_image::{Progress, PullOptions, Reference};
 
 use super::client::Docker;
+use super::data::Mismatch;
 use super::inventory::Image;
 use super::plan::{ContainerCreation, Item, MigrationWork, VolumeCopy};
 use crate::blobs::BlobKind;
@@ -15,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::images::LoadImages;
 use crate::nodes::NodeChange;
 use crate::services::image::Pinning;
+use crate::volumes::SOURCE_LABEL;
 
 impl Engine {
     /// Applies one step of a migration plan and reports image layers to `progress`. Returns warnings for the user.
@@ -74,7 +76,8 @@ impl Engine {
             Some(MigrationWork::Files(VolumeCopy { from: source_dir, labels, anonymous: is_anonymous })) => {
                 let (source_dir, labels, is_anonymous) = (source_dir.clone(), labels.clone(), *is_anonymous);
                 run_blocking(move || {
-                    Ok(engine.runtime()?.volumes().create_copy(&name, &labels, is_anonymous, &source_dir)?)
+                    engine.runtime()?.volumes().create_copy(&name, &labels, is_anonymous, &source_dir)?;
+                    engine.require_volumes(&[name])
                 })
                 .await?;
             }
@@ -121,9 +124,15 @@ impl Engine {
         Ok(created_service.warnings.unwrap_or_default())
     }
 
-    /// Fails if a volume was not migrated. Otherwise an empty volume would be created and later mistaken for the migrated one.
+    /// Fails if a volume was not migrated: its step has failed, or something else has created it since the plan was made.
     fn require_volumes(&self, names: &[String]) -> Result<()> {
-        names.iter().try_for_each(|name| self.inspect_volume(name).map(drop))
+        for name in names {
+            let volume = self.runtime()?.volumes().get(name)?;
+            if !volume.labels.contains_key(SOURCE_LABEL) && !volume.options.contains_key("device") {
+                return Err(Error::conflict(Mismatch::NotCopied.explain(name)));
+            }
+        }
+        Ok(())
     }
 
     /// The local name of a container's image: the requested name, or the id if that name now refers to another image.

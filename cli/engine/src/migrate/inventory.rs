@@ -9,6 +9,7 @@ use serde::Deserialize;
 use skep_image::Reference;
 
 use super::client::Docker;
+use super::data::Mismatch;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
 use crate::blocking::run_blocking;
@@ -82,6 +83,8 @@ pub(super) struct LocalInventory {
     /// The creation time of each local volume, by name. It is `None` for a volume with driver options, whose files are stored outside the
     /// volume's directory.
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
+    /// The local volumes that have the name of a Docker volume, but not its data.
+    pub(super) mismatches: BTreeMap<String, Mismatch>,
     pub(super) networks: Vec<Network>,
     /// The state of each container, by name.
     pub(super) containers: BTreeMap<String, String>,
@@ -96,9 +99,9 @@ pub(super) struct LocalInventory {
 /// The objects of a skep swarm.
 #[derive(Debug, Default)]
 pub(super) struct LocalSwarmInventory {
-    pub(super) configs: BTreeSet<String>,
+    pub(super) configs: Vec<Blob>,
     pub(super) secrets: BTreeSet<String>,
-    pub(super) services: BTreeSet<String>,
+    pub(super) services: Vec<Service>,
     pub(super) nodes: Vec<Node>,
 }
 
@@ -163,8 +166,13 @@ impl Docker {
     }
 
     async fn fetch_swarm_inventory(&self) -> Result<DockerSwarmInventory> {
+        // Not every server lists the content of configs.
+        let mut configs: Vec<Blob> = self.get_json("/configs").await?;
+        for config in &mut configs {
+            *config = self.get_json(&format!("/configs/{}", config.id)).await?;
+        }
         Ok(DockerSwarmInventory {
-            configs: self.get_json("/configs").await?,
+            configs,
             secrets: self.get_json("/secrets").await?,
             services: self.get_json("/services?status=true").await?,
             nodes: self.get_json("/nodes").await?,
@@ -185,22 +193,28 @@ impl Engine {
         let swarm =
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
         let bridge_names: Vec<String> = docker.networks.iter().map(bridge_name).collect();
-        let volume_dirs: Vec<String> = docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect();
-        let engine = self.clone();
+        let (engine, originals) = (self.clone(), docker.volumes.clone());
         let local_inventory = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
             let name_and_state = |container: Summary| {
                 let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
                 (name.unwrap_or_default(), container.state)
             };
-            let volumes = engine.runtime()?.volumes().list()?.into_iter();
+            let volumes = engine.runtime()?.volumes().list()?;
+            let find_mismatch = |original: &Volume| {
+                let local = volumes.iter().find(|local| local.name == original.name)?;
+                Some((original.name.clone(), Mismatch::find(original, local)?))
+            };
+            let volume_dirs = originals.iter().map(|volume| volume.mountpoint.clone());
             Ok(LocalInventory {
                 images: engine.local_image_inventory()?,
+                mismatches: originals.iter().filter_map(find_mismatch).collect(),
                 volumes: volumes
+                    .into_iter()
                     .map(|volume| (volume.name, volume.options.is_empty().then_some(volume.created)))
                     .collect(),
                 containers: containers.into_iter().map(name_and_state).collect(),
-                directories: volume_dirs.into_iter().filter(|path| Path::new(path).is_dir()).collect(),
+                directories: volume_dirs.filter(|path| Path::new(path).is_dir()).collect(),
                 bridges: bridge_names.into_iter().filter(|name| network_interface_exists(name)).collect(),
                 ..LocalInventory::default()
             })
@@ -220,11 +234,14 @@ impl Engine {
     async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
         let swarm = self.swarm().await?;
         let collect_names = |objects: Vec<Blob>| objects.iter().map(|object| object.name().to_owned()).collect();
-        let services = swarm.list_services(&ListServices::default()).await?;
+        let mut configs = swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?;
+        for config in &mut configs {
+            *config = swarm.get_secret_or_config(BlobKind::Config, &config.id).await?;
+        }
         Ok(LocalSwarmInventory {
-            configs: collect_names(swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?),
+            configs,
             secrets: collect_names(swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?),
-            services: services.iter().map(|service| service.name().to_owned()).collect(),
+            services: swarm.list_services(&ListServices::default()).await?,
             nodes: swarm.list_nodes(&ListNodes::default()).await?,
         })
     }

@@ -8,11 +8,12 @@
 //!
 //! Invariants:
 //! - **Nothing in Docker is changed or stopped**: its API and its files are only read.
-//! - Each plan is computed from the current state; nothing is stored between runs.
+//! - Each plan is computed from the current state; between runs, only a label on each copied volume is stored.
 
 mod apply;
 mod client;
 mod containers;
+mod data;
 mod inventory;
 mod networks;
 mod plan;

@@ -4,6 +4,7 @@
 //! - **Existing local objects are never changed**, so a second run is a no-op and an interrupted run resumes.
 //! - An object whose dependency is not migrated is not migrated either: a container whose volume is missing would start
 //!   with an empty one.
+//! - A name is no proof of content: a volume or config with other data than Docker's is refused, and so is whatever mounts that volume.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,6 +12,7 @@ use std::path::PathBuf;
 use skep_common::names::is_id;
 use skep_image::Reference;
 
+use super::data::Mismatch;
 use super::inventory::{DockerInventory, Image, LocalInventory};
 use super::{containers, networks};
 use crate::containers::CreateContainer;
@@ -20,7 +22,7 @@ use crate::docker::network::{self, Network};
 use crate::docker::service::ServiceSpec;
 use crate::docker::volume::{self, Volume};
 use crate::error::{Error, Result};
-use crate::volumes::ANONYMOUS_LABEL;
+use crate::volumes::{ANONYMOUS_LABEL, SOURCE_LABEL};
 
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.
@@ -170,6 +172,8 @@ pub struct Item {
     /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
     pub(super) work: Option<MigrationWork>,
+    /// Whether the object lacks Docker's data until the user acts.
+    pub(super) lacks_data: bool,
 }
 
 /// The operation that migrates an object.
@@ -240,6 +244,22 @@ impl Plan {
         migration_steps
     }
 
+    /// Checks that no object is left with other data than it has in Docker. The plan's steps are safe to apply in either case.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::Conflict`], with the names of those objects.
+    pub fn check_data(&self) -> Result<()> {
+        let items = self.items.iter().filter(|item| item.lacks_data);
+        let names: Vec<String> = items.map(|item| format!("{} {}", item.kind.word(), item.name)).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(Error::conflict(format!(
+            "docker's data is not migrated for {}: the plan gives the reason and the remedy",
+            names.join(", ")
+        )))
+    }
+
     /// Marks the containers for which `find_rejection_reason` returns a reason as not migrated.
     pub(super) fn reject_containers(
         mut self,
@@ -258,7 +278,7 @@ impl Plan {
 impl Item {
     /// Creates a migration plan entry that is only reported to the user and needs no operation.
     pub fn without_work(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
-        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None }
+        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None, lacks_data: false }
     }
 
     pub(super) fn already_present(kind: Kind, name: &str) -> Self {
@@ -267,6 +287,10 @@ impl Item {
 
     pub(super) fn not_migrated(kind: Kind, name: &str, reason: impl Into<String>) -> Self {
         Self::without_work(kind, name, MigrationAction::Stays, "").with_note(reason)
+    }
+
+    pub(super) fn refused(kind: Kind, name: &str, reason: String) -> Self {
+        Self { lacks_data: true, ..Self::not_migrated(kind, name, reason) }
     }
 
     pub(super) fn to_create(kind: Kind, name: &str, work: MigrationWork) -> Self {
@@ -396,10 +420,10 @@ impl Planner<'_> {
     }
 
     fn plan_volume(&self, volume: &Volume) -> Item {
-        // Only a local volume without driver options is copied. A running container could change its files during the copy, so that needs
+        // Only a local volume without a device is copied. A running container could change its files during the copy, so that needs
         // `--live`.
         let (name, kind) = (volume.name.as_str(), Kind::Volume);
-        let labels = volume.labels.clone().unwrap_or_default();
+        let mut labels = volume.labels.clone().unwrap_or_default();
         let options = volume.options.clone().unwrap_or_default();
         let is_anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
         let mut mounting_containers = self
@@ -407,6 +431,9 @@ impl Planner<'_> {
             .containers
             .iter()
             .filter(|other| containers::mounted_volume_names(other).any(|mounted_name| mounted_name == name));
+        if let Some(reason) = self.volume_mismatch_reason(name) {
+            return Item::refused(kind, name, reason);
+        }
         if self.local.volumes.contains_key(name) {
             return Item::already_present(kind, name);
         }
@@ -430,7 +457,7 @@ impl Planner<'_> {
                 ..volume::CreateRequest::default()
             }))
         };
-        if !options.is_empty() {
+        if options.contains_key("device") {
             return Item::to_create(kind, name, build_request(options));
         }
         let path = &volume.mountpoint;
@@ -446,6 +473,7 @@ impl Planner<'_> {
             let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
         }
+        labels.insert(SOURCE_LABEL.to_owned(), path.clone());
         match mounting_containers.find(|container| container.state.running) {
             Some(mounting_container) if !self.options.live => {
                 let (mounting_container, stop_command) = (
@@ -461,7 +489,8 @@ impl Planner<'_> {
                 kind,
                 name,
                 MigrationWork::Files(VolumeCopy { from: PathBuf::from(path), labels, anonymous: is_anonymous }),
-            ),
+            )
+            .with_note(if options.is_empty() { "" } else { "the copy has no size limit" }),
         }
     }
 
@@ -499,6 +528,11 @@ impl Planner<'_> {
 
     fn plan_container(&self, container: &Container) -> Item {
         let (name, kind) = (containers::container_name(container), Kind::Container);
+        if let Some(reason) =
+            containers::mounted_volume_names(container).find_map(|volume| self.volume_mismatch_reason(volume))
+        {
+            return Item::refused(kind, name, reason);
+        }
         let (should_start, reason) = self.decide_container_start(container);
         match self.local.containers.get(name).map(String::as_str) {
             Some("created") if should_start => {
@@ -540,8 +574,7 @@ impl Planner<'_> {
     }
 
     /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
-    /// files or addresses, and a container must not resume from files that Docker's instance has changed since the
-    /// copy.
+    /// files or addresses.
     fn decide_container_start(&self, container: &Container) -> (bool, String) {
         let name = containers::container_name(container);
         if !self.options.start {
@@ -557,15 +590,6 @@ impl Planner<'_> {
         {
             return (false, reason);
         }
-        if let Some(volume) =
-            containers::mounted_volume_names(container).find(|volume| self.is_volume_copy_stale(volume))
-        {
-            let note = format!(
-                "docker has used volume {volume} since it was copied: skep rm {name}, skep volume rm {volume}, then run this \
-                 again"
-            );
-            return (false, note);
-        }
         let has_conflicting_bridge = |name: &&str| {
             let mut matching_networks = self.docker.networks.iter().filter(|network| network.name == *name);
             matching_networks.any(|network| networks::find_conflicting_bridge(network, self.local).is_some())
@@ -580,7 +604,8 @@ impl Planner<'_> {
 
     /// Whether a volume has, or will get, a local copy of its files.
     fn is_volume_copied(&self, volume: &str) -> bool {
-        let has_options = |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| !options.is_empty());
+        let has_options =
+            |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| options.contains_key("device"));
         let has_driver_options =
             self.docker.volumes.iter().any(|candidate| candidate.name == volume && has_options(candidate));
         let will_be_copied = self.options.volumes == VolumeMode::Copy && !has_driver_options;
@@ -602,8 +627,14 @@ impl Planner<'_> {
         ))
     }
 
-    /// Whether a Docker container may have written to a volume after it was copied.
-    pub(super) fn is_volume_copy_stale(&self, volume: &str) -> bool {
+    /// The cause and the remedy, if the local volume of this name does not hold Docker's data.
+    pub(super) fn volume_mismatch_reason(&self, volume: &str) -> Option<String> {
+        let mismatch = self.local.mismatches.get(volume).copied();
+        Some(mismatch.or_else(|| self.is_volume_copy_stale(volume).then_some(Mismatch::Outdated))?.explain(volume))
+    }
+
+    /// Whether a Docker container may have written to a volume after it was copied. Writes through `mmap` can leave file times unchanged.
+    fn is_volume_copy_stale(&self, volume: &str) -> bool {
         let Some(copied_at) = self.local.volumes.get(volume).copied().flatten() else { return false };
         let uses_volume = |container: &&Container| {
             containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)

@@ -6,6 +6,7 @@ use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
 use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner};
 use crate::docker::blob::{Blob, BlobSpec};
+use crate::docker::mount::Mount;
 use crate::docker::node::Node;
 use crate::docker::service::{FileReference, NetworkAttachmentConfig, Service, ServiceSpec};
 use crate::error::chain_of;
@@ -34,13 +35,15 @@ impl Planner<'_> {
         let local_swarm = local_inventory.swarm.as_ref().unwrap_or(&empty_local);
         let docker_swarm = docker.swarm.as_ref().unwrap_or(&empty_docker);
         for config in &docker_swarm.configs {
-            self.push_swarm_item(match local_swarm.configs.contains(config.name()) {
-                true => Item::already_present(Kind::Config, config.name()),
-                false => Item::to_create(
-                    Kind::Config,
-                    config.name(),
-                    MigrationWork::Config(Box::new(to_config_spec(config))),
+            let (name, kind) = (config.name(), Kind::Config);
+            self.push_swarm_item(match local_swarm.configs.iter().find(|local| local.name() == name) {
+                Some(local) if local.spec.data == config.spec.data => Item::already_present(kind, name),
+                Some(_) => Item::refused(
+                    kind,
+                    name,
+                    format!("it has other content here: skep config rm {name}, then run this again"),
                 ),
+                None => Item::to_create(kind, name, MigrationWork::Config(Box::new(to_config_spec(config)))),
             });
         }
         for secret in &docker_swarm.secrets {
@@ -77,28 +80,31 @@ impl Planner<'_> {
 
     fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
-        if self.local.swarm.as_ref().is_some_and(|local_swarm| local_swarm.services.contains(name)) {
-            return Item::already_present(kind, name);
+        if let Some(reason) = named_volumes(&service.spec).find_map(|mount| self.volume_mismatch_reason(&mount.source))
+        {
+            return Item::refused(kind, name, reason);
+        }
+        if let Some(swarm) = &self.local.swarm
+            && let Some(local_service) = swarm.services.iter().find(|local| local.name() == name)
+        {
+            return match waits_for_data(local_service, &swarm.nodes) {
+                true => Item::refused(kind, name, data_hint(name)),
+                false => Item::already_present(kind, name),
+            };
         }
         let mut spec = service.spec.clone();
         self.replace_network_ids(&mut spec);
         let container = spec.task_template.container_spec.get_or_insert_default();
         let secrets = container.secrets.iter_mut().flatten();
         secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_secret_and_config_ids);
-        let mounts = container.mounts.iter().flatten().filter(|mount| mount.kind == "volume");
         // Volumes that this Docker host lacks are on other nodes, or are created for each task.
         let exists_in_docker = |name: &String| self.docker.volumes.iter().any(|volume| volume.name == *name);
-        let volumes: Vec<String> = mounts.map(|mount| mount.source.clone()).filter(exists_in_docker).collect();
+        let volumes: Vec<String> =
+            named_volumes(&spec).map(|mount| mount.source.clone()).filter(exists_in_docker).collect();
         if let Some(reason) = self.find_missing_dependency(&spec, &volumes) {
             return Item::not_migrated(kind, name, reason);
         }
-        if let Some(volume) = volumes.iter().find(|volume| self.options.start && self.is_volume_copy_stale(volume)) {
-            let message = format!(
-                "docker has used volume {volume} since it was copied: skep volume rm {volume}, then run this again"
-            );
-            return Item::not_migrated(kind, name, message);
-        }
-        let replica_note = match self.plan_replica_count(service, &mut spec) {
+        let mut note = match self.plan_replica_count(service, &mut spec) {
             Ok(replica_note) => replica_note,
             Err(reason) => return Item::not_migrated(kind, name, reason),
         };
@@ -106,12 +112,37 @@ impl Planner<'_> {
         if let Some(reason) = used_volumes.find_map(|volume| self.volume_in_use_reason(volume)) {
             return Item::not_migrated(kind, name, reason);
         }
-        match services::check(&spec) {
-            Ok(()) => {
-                Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes)).with_note(replica_note)
+        let lacks_data = named_volumes(&spec).any(|mount| self.may_start_empty(mount));
+        if lacks_data {
+            if let Some(node) = self.local.swarm.as_ref().and_then(|swarm| find_marked_node(name, &swarm.nodes)) {
+                let command = format!("skep node update --label-rm {} {}", data_label(name), node.hostname());
+                return Item::refused(
+                    kind,
+                    name,
+                    format!("an earlier migration has left a node label: {command}, then run this again"),
+                );
             }
+            let placement = spec.task_template.placement.get_or_insert_default();
+            placement.constraints.get_or_insert_default().push(data_constraint(name));
+            note = if note.is_empty() { data_hint(name) } else { format!("{note}; {}", data_hint(name)) };
+        }
+        match services::check(&spec) {
+            Ok(()) => Item {
+                lacks_data,
+                note,
+                ..Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes))
+            },
             Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
         }
+    }
+
+    /// Whether a task could run on a node without this volume's data. A migration sees and copies only the volumes of its own host.
+    fn may_start_empty(&self, mount: &Mount) -> bool {
+        let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+        let has_device = driver.and_then(|driver| driver.options.as_ref()?.get("device")).is_some();
+        let has_other_nodes = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1)
+            || self.local.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1);
+        !has_device && (has_other_nodes || self.docker.volumes.iter().all(|volume| volume.name != mount.source))
     }
 
     /// Replaces network IDs, which differ after the migration.
@@ -178,6 +209,40 @@ impl Planner<'_> {
             if runs_in_docker { format!("docker service scale {name}=0, then ") } else { String::new() };
         Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired_replicas}"))
     }
+}
+
+fn named_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    let mounts = spec.task_template.container_spec.iter().flat_map(|container| container.mounts.iter().flatten());
+    mounts.filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
+}
+
+/// The label with which the user marks the nodes that have a service's volumes.
+fn data_label(service: &str) -> String {
+    format!("migrated.{service}")
+}
+
+fn data_constraint(service: &str) -> String {
+    format!("node.labels.{}==true", data_label(service))
+}
+
+fn data_hint(service: &str) -> String {
+    format!(
+        "its tasks wait for their volumes: run skep migrate docker on each node that has them, then skep node update \
+         --label-add {}=true NODE",
+        data_label(service)
+    )
+}
+
+/// Whether a migrated service is confined to the nodes that have its volumes, and there is none yet.
+fn waits_for_data(service: &Service, nodes: &[Node]) -> bool {
+    let constraints =
+        service.spec.task_template.placement.as_ref().and_then(|placement| placement.constraints.as_ref());
+    constraints.is_some_and(|all| all.contains(&data_constraint(service.name())))
+        && find_marked_node(service.name(), nodes).is_none()
+}
+
+fn find_marked_node<'a>(service: &str, nodes: &'a [Node]) -> Option<&'a Node> {
+    nodes.iter().find(|node| node.spec.labels.as_ref().is_some_and(|labels| labels.contains_key(&data_label(service))))
 }
 
 /// Clears secret and config IDs, which differ after the migration.

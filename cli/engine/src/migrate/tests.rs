@@ -137,15 +137,12 @@ fn migration_does_not_start_container_whose_volume_was_copied_before_it_exited()
         let options = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
         let plan = build_migration_plan(&docker, &local, &options);
         let item = found(&plan, "c4");
-        let Some(MigrationWork::Container(creation)) = &item.work else { panic!("{item:?}") };
-        assert_eq!((creation.starts, item.note.is_empty()), (is_started, is_started), "{}", item.note);
+        assert_eq!(matches!(&item.work, Some(MigrationWork::Container(creation)) if creation.starts), is_started);
+        assert_eq!((plan.check_data().is_ok(), item.note.is_empty()), (is_started, is_started), "{}", item.note);
         let local = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..local };
         let second_plan = build_migration_plan(&docker, &local, &options);
         assert_eq!(matches!(found(&second_plan, "c4").work, Some(MigrationWork::Start)), is_started);
-        assert_eq!(
-            found(&second_plan, "c4").note.contains(&format!("skep rm c4, skep volume rm {volume}")),
-            !is_started
-        );
+        assert_eq!(found(&second_plan, "c4").note.contains(&format!("skep volume rm {volume}")), !is_started);
         // Container c1 is running, and keeps writing to the volume that is being copied.
         assert!(found(&plan, "c1").note.ends_with("docker stop c1, then run this again"));
     }
@@ -165,6 +162,14 @@ fn migration_starts_no_container_while_docker_uses_the_copied_volume() {
         assert_eq!(creation.starts, is_started, "{}", item.note);
         assert_eq!(item.note.ends_with("docker stop c5, then run this again"), !is_started, "{}", item.note);
     }
+}
+
+#[test]
+fn migration_copies_the_files_of_a_volume_with_a_size_limit() {
+    let mut docker = DockerInventory { containers: Vec::new(), ..docker_inventory() };
+    docker.volumes[0].options = Some([("size".to_owned(), "1G".to_owned())].into());
+    let plan = build_migration_plan(&docker, &empty(&docker), &MigrationOptions::default());
+    assert!(matches!(found(&plan, "vol1").work, Some(MigrationWork::Files(_))), "{plan:?}");
 }
 
 #[test]
