@@ -63,11 +63,9 @@ impl Engine {
         Ok(Info {
             id: host::machine_id(),
             containers: containers.len() as u64,
-            containers_running: count_containers(|status| matches!(status, Status::Running | Status::Restarting)),
+            containers_running: count_containers(|status| matches!(status, Status::Running)),
             containers_paused: count_containers(|status| status == Status::Paused),
-            containers_stopped: count_containers(|status| {
-                !matches!(status, Status::Running | Status::Restarting | Status::Paused)
-            }),
+            containers_stopped: count_containers(|status| !matches!(status, Status::Running | Status::Paused)),
             images: runtime.images().list()?.len() as u64,
             driver: "overlay".to_owned(),
             logging_driver: "json-file".to_owned(),

@@ -1,6 +1,7 @@
 //! Reconstructs a project from the labels of its containers, for commands that run without its files. No I/O.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde_json::{Map, Value, json};
 use skep_compose::{Environment, Project, Request};
@@ -8,6 +9,9 @@ use skep_compose::{Environment, Project, Request};
 use super::shared::invalid_project_error;
 use super::{DEPENDS_ON, Member};
 use crate::error::Result;
+
+/// The file name of a project that was rebuilt from labels.
+const LABELS_FILE: &str = "container labels";
 
 /// A project with the services, images and dependencies of these containers. It cannot be used to create containers.
 ///
@@ -17,6 +21,11 @@ pub fn project_from_containers(name: &str, members: &[Member]) -> Result<Project
     // Retry without dependencies, because the labels may be damaged, or come from versions of the Compose file whose dependencies together
     // form a cycle.
     load(name, members, true).or_else(|_| load(name, members, false)).map_err(invalid_project_error)
+}
+
+/// Whether the project comes from [`project_from_containers`], and so does not know its services' networks and volumes.
+pub(super) fn is_from_labels(project: &Project) -> bool {
+    project.files == [Path::new(LABELS_FILE)]
 }
 
 fn load(name: &str, containers: &[Member], with_dependencies: bool) -> skep_compose::Result<Project> {
@@ -36,7 +45,7 @@ fn load(name: &str, containers: &[Member], with_dependencies: bool) -> skep_comp
         ((*key).to_owned(), json!({image_source_key: image, "depends_on": depends_on}))
     };
     let compose_document = json!({"services": newest_by_service.iter().map(to_service_entry).collect::<Map<_, _>>()});
-    let file = std::path::Path::new("container labels");
+    let file = Path::new(LABELS_FILE);
     let loaded_project = skep_compose::load(&Request {
         files: vec![file.to_owned()],
         directory: "/".into(),

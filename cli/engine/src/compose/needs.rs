@@ -123,7 +123,7 @@ fn none_if_not_found<T>(error: Error) -> Result<Option<T>> {
     if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) }
 }
 
-fn service_mounts_volume(service: &Service, key: &str) -> bool {
+pub(super) fn service_mounts_volume(service: &Service, key: &str) -> bool {
     service.volumes.iter().any(|mount| mount.source.as_deref() == Some(key))
 }
 

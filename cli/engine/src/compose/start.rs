@@ -179,7 +179,7 @@ impl Engine {
             match (health, condition) {
                 (Some("healthy"), _) => return Ok(()),
                 (Some("unhealthy"), _) => return Err(dependency_error("is unhealthy".to_owned())),
-                _ if !state.running && !state.restarting => {
+                _ if !state.running || state.restarting => {
                     return Err(dependency_error(format!("exited ({})", state.exit_code)));
                 }
                 (None | Some("none"), Condition::Healthy) => {

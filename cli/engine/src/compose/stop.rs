@@ -5,6 +5,8 @@ use futures::future::try_join_all;
 use skep_compose::Project;
 use skep_runtime::StopOptions;
 
+use super::labels::is_from_labels;
+use super::needs::service_mounts_volume;
 use super::{INHERITED, Member, PROJECT, Tell, report_progress};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
@@ -20,7 +22,7 @@ use crate::networks::ListNetworks;
 pub struct Down {
     /// Names of the images to remove.
     pub images: Vec<String>,
-    /// Also remove the project's volumes.
+    /// Also remove the volumes of the enabled services.
     pub volumes: bool,
     /// Also remove containers of services that are not in the Compose file.
     pub remove_orphans: bool,
@@ -29,32 +31,28 @@ pub struct Down {
 }
 
 impl Engine {
-    /// Removes a project's containers and networks and, on request, its volumes.
+    /// Removes a project's containers, the networks of its enabled services and, on request, their volumes. For a project from
+    /// [`super::project_from_containers`], these are all networks and volumes with the project's label.
     ///
     /// # Errors
     /// A resource cannot be removed. The remaining resources are left in place, and a retry continues with them.
     pub async fn compose_down(&self, project: &Project, options: &Down, on_progress: Tell<'_>) -> Result<()> {
         let containers = self.load_project_containers(project).await?;
+        let mut all_profiles = project.clone();
+        all_profiles.services.append(&mut all_profiles.inactive);
         let should_remove = |member: &&Member| {
-            let is_defined_service = project.services.contains_key(&member.service);
-            is_defined_service
-                || options.remove_orphans
-                || project.inactive.contains_key(&member.service)
-                || member.is_one_off
+            all_profiles.services.contains_key(&member.service) || options.remove_orphans || member.is_one_off
         };
         let to_remove: Vec<&Member> = containers.iter().filter(should_remove).collect();
-        self.stop_members(project, &to_remove, options.timeout, on_progress).await?;
+        self.stop_members(&all_profiles, &to_remove, options.timeout, on_progress).await?;
         for member in &to_remove {
-            self.remove_member(project, member, RemoveContainer { force: true, volumes: options.volumes }, on_progress)
-                .await?;
+            let volumes = options.volumes && project.services.contains_key(&member.service);
+            self.remove_member(project, member, RemoveContainer { force: true, volumes }, on_progress).await?;
         }
         let mut networks = ListNetworks::default();
         networks.filters.add("label", format!("{PROJECT}={}", project.name));
-        let is_external_network = |name: &str| {
-            project.networks.values().any(|declared_network| declared_network.external && declared_network.name == name)
-        };
         for network in self.list_networks(&networks).await?.networks {
-            if !is_external_network(&network.name) {
+            if removes_network(project, &network.name) {
                 report_resource_removal(self.remove_network(&network.id).await, "Network", &network.name, on_progress)?;
             }
         }
@@ -188,10 +186,7 @@ impl Engine {
         filters.add("label", format!("{PROJECT}={}", project.name));
         let engine = self.clone();
         let volume_list = run_blocking(move || engine.list_volumes(&filters)).await?;
-        let is_external_volume = |name: &str| {
-            project.volumes.values().any(|declared_volume| declared_volume.external && declared_volume.name == name)
-        };
-        for volume in volume_list.volumes.iter().filter(|volume| !is_external_volume(&volume.name)) {
+        for volume in volume_list.volumes.iter().filter(|volume| removes_volume(project, &volume.name)) {
             let (engine, name) = (self.clone(), volume.name.clone());
             let result = run_blocking(move || engine.remove_volume(&name, true)).await;
             match result {
@@ -202,6 +197,22 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+/// Whether `down` removes a network that has the project's label. Other Compose files may share that label.
+fn removes_network(project: &Project, name: &str) -> bool {
+    let mut definitions = project.networks.iter().filter(|(_, network)| network.name == name);
+    let is_used = |key: &str| project.services.values().any(|service| service.networks.contains_key(key));
+    definitions.clone().all(|(_, network)| !network.external)
+        && (is_from_labels(project) || definitions.any(|(key, _)| is_used(key)))
+}
+
+/// Whether `down --volumes` removes a volume that has the project's label.
+fn removes_volume(project: &Project, name: &str) -> bool {
+    let mut definitions = project.volumes.iter().filter(|(_, volume)| volume.name == name);
+    let is_used = |key: &str| project.services.values().any(|service| service_mounts_volume(service, key));
+    definitions.clone().all(|(_, volume)| !volume.external)
+        && (is_from_labels(project) || definitions.any(|(key, _)| is_used(key)))
 }
 
 /// Reports the result of removing a resource. A resource that is still in use is kept, and does not stop the removal of the rest.

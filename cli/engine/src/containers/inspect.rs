@@ -191,9 +191,9 @@ fn to_docker_state(state: &ContainerState) -> State {
     }
 }
 
-/// The name of a container's health status. As in Docker, a container that has stopped is unhealthy.
+/// The name of a container's health status. As in Docker, a container that has stopped or waits for its restart is unhealthy.
 pub(super) fn health_status_name(state: &ContainerState, health: &Health) -> &'static str {
-    if state.status.is_active() { health.status.as_str() } else { "unhealthy" }
+    if matches!(state.status, Status::Running | Status::Paused) { health.status.as_str() } else { "unhealthy" }
 }
 
 fn to_docker_health(state: &ContainerState, health: &Health) -> docker::Health {

@@ -110,10 +110,8 @@ async fn run_attached(
             Some((member, exit_status)) = pending_exits.next() => {
                 let exit_status = exit_status?;
                 output::print_line(format!("{} exited with code {exit_status}", member.name()))?;
-                if is_exit_code_source(member) {
-                    code = Some(exit_status);
-                }
                 if aborts_on_exit && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
+                    code = (args.exit_code_from.is_none() || is_exit_code_source(member)).then_some(exit_status);
                     break;
                 }
             }

@@ -1,9 +1,10 @@
 //! `skep compose` on existing containers: commands without files, the ways to start one, and what recreates one.
 
 use std::fs;
+use std::time::Duration;
 
-use skep_tests::Lab;
 use skep_tests::pty::Terminal;
+use skep_tests::{Lab, wait_until};
 
 use super::Project;
 
@@ -81,6 +82,86 @@ fn compose_rm_keeps_a_container_that_starts_during_the_prompt_and_removes_the_ot
     terminal.expect("has started or is being restarted").unwrap();
     assert_eq!(terminal.finish().unwrap(), 1);
     assert_eq!(project.line("ps -a --filter name=prompted- --format {{.Names}}"), "prompted-b-1");
+    project.line("compose down");
+}
+
+#[test]
+fn compose_down_removes_only_the_volumes_and_networks_of_enabled_services() {
+    let lab = Lab::shared(1);
+    let text = format!(
+        "services:
+  db: {{{IDLE}, volumes: ['old:/data']}}
+  tool: {{{IDLE}, profiles: [tools], volumes: ['tool:/data', /anonymous], networks: [tool]}}
+volumes: {{old: , new: , tool: }}
+networks: {{tool: }}"
+    );
+    let project = Project::written(&lab, "scoped", &text);
+    let list = |kind: &str| project.line(&format!("{kind} ls --filter name=scoped_ --format {{{{.Name}}}}"));
+    project.line("compose --profile tools up -d");
+    project.line("compose --profile tools rm -fsv");
+
+    project.file(
+        "test.yaml",
+        &format!("services: {{test: {{{IDLE}, volumes: ['scratch:/data']}}}}\nvolumes: {{scratch: }}"),
+    );
+    project.line("compose -f test.yaml up -d");
+    project.line("compose -f test.yaml down -v");
+    assert_eq!([list("volume"), list("network")], ["scoped_old\nscoped_tool", "scoped_tool"]);
+
+    project.file("compose.yaml", &text.replace("old:/data", "new:/data"));
+    project.line("compose --profile tools up -d");
+    let mounted = project.run(&["inspect", "-f", "{{range .Mounts}}{{.Name}} {{end}}", "scoped-tool-1"]).ok();
+    project.line("compose down -v");
+    assert_eq!(project.line("ps -aq --filter name=scoped-"), "");
+    assert_eq!([list("volume"), list("network")], ["scoped_old\nscoped_tool", "scoped_tool"]);
+
+    project.file(".env", "COMPOSE_PROFILES=tools");
+    project.line("compose down -v");
+    assert_eq!([list("volume"), list("network")], ["scoped_old", ""]);
+    let anonymous = mounted.split(' ').find(|name| *name != "scoped_tool").unwrap();
+    project.line(&format!("volume rm scoped_old {anonymous}"));
+}
+
+#[test]
+fn compose_up_exits_with_the_code_of_the_container_that_aborts_it() {
+    let lab = Lab::shared(1);
+    let project = Project::written(&lab, "aborted", "");
+    for code in [5, 0] {
+        let test = format!("image: busybox, command: sh -c 'exit {code}', depends_on: [db]");
+        project.file("compose.yaml", &format!("services: {{db: {{{IDLE}}}, test: {{{test}}}}}"));
+        project.stderr("compose up --abort-on-container-exit", code);
+    }
+    project.stderr("compose up --exit-code-from db", 137);
+    project.line("compose down");
+}
+
+#[test]
+fn container_that_waits_for_its_restart_is_neither_healthy_nor_running() {
+    let lab = Lab::new(1).unwrap();
+    let crashes = "image: busybox, command: 'false', restart: always";
+    let text = format!(
+        "services:
+  db: {{{crashes}, healthcheck: {{test: [CMD, 'true'], interval: 1h}}}}
+  plain: {{{crashes}}}
+  app: {{{IDLE}, depends_on: {{db: {{condition: service_healthy}}}}}}"
+    );
+    let project = Project::written(&lab, "crashed", &text);
+    project.line("compose up -d db plain");
+    // A command may fall into one of the short runs.
+    for (line, expected) in [
+        ("inspect -f {{.State.Status}},{{.State.Health.Status}} crashed-db-1", "restarting,unhealthy"),
+        ("ps --filter health=unhealthy --format {{.Names}},{{.HealthStatus}}", "crashed-db-1,unhealthy"),
+        ("info --format running={{.ContainersRunning}},stopped={{.ContainersStopped}}", "running=0,stopped=2"),
+        ("compose up --wait plain", "crashed-plain-1 exited (1)"),
+    ] {
+        wait_until(Duration::from_secs(30), line, || {
+            let output = project.run(&Vec::from_iter(line.split(' '))).to_string();
+            output.contains(expected).then_some(()).ok_or(output)
+        });
+    }
+    for line in ["compose up -d app", "compose up --wait db"] {
+        assert!(project.stderr(line, 1).contains("crashed-db-1 is unhealthy"));
+    }
     project.line("compose down");
 }
 
