@@ -1,5 +1,6 @@
 //! Releases for the upgrade tests: the earlier ones and the data that they leave, and release directories of the binary under test.
 
+mod history;
 mod routes_and_backups;
 
 use std::fs::{self, File};
@@ -20,20 +21,44 @@ use crate::{skep, swarm, wait_until};
 pub struct Earlier {
     /// The release's Git commit.
     pub commit: &'static str,
+    /// The version that the release reports.
+    pub version: &'static str,
     /// Whether the release supports secrets and stacks.
     pub has_stacks: bool,
     /// Whether the release supports HTTP routes and backups.
     pub has_routes_and_backups: bool,
+    /// Whether the release stores stack releases, alerts, logs of removed tasks, task reasons, data IDs and backup checks.
+    pub has_history: bool,
 }
 
 /// The first format.
-pub const FIRST: Earlier = Earlier { commit: "f541cdc8", has_stacks: false, has_routes_and_backups: false };
+pub const FIRST: Earlier = Earlier {
+    commit: "f541cdc8",
+    version: "0.1.0",
+    has_stacks: false,
+    has_routes_and_backups: false,
+    has_history: false,
+};
 /// Release 0.1.0.
-pub const SECOND: Earlier = Earlier { commit: "34976054", has_stacks: true, has_routes_and_backups: false };
+pub const SECOND: Earlier = Earlier {
+    commit: "34976054",
+    version: "0.1.0",
+    has_stacks: true,
+    has_routes_and_backups: false,
+    has_history: false,
+};
 /// Release 0.2.0.
-pub const THIRD: Earlier = Earlier { commit: "b8c88208", has_stacks: true, has_routes_and_backups: true };
+pub const THIRD: Earlier = Earlier {
+    commit: "b8c88208",
+    version: "0.2.0",
+    has_stacks: true,
+    has_routes_and_backups: true,
+    has_history: false,
+};
+/// The preview of 0.3.0, which also reports version 0.2.0.
+pub const FOURTH: Earlier = Earlier { commit: "28c5d20d", has_history: true, ..THIRD };
 /// All of them, oldest first.
-pub const ALL: [Earlier; 3] = [FIRST, SECOND, THIRD];
+pub const ALL: [Earlier; 4] = [FIRST, SECOND, THIRD, FOURTH];
 
 /// The image of [`Earlier::populate`]. It has no programs, so that a fixture is small: containers mount the machine's busybox.
 pub const IMAGE: &str = "stored:1";
@@ -106,7 +131,21 @@ impl Earlier {
         if self.has_routes_and_backups {
             routes_and_backups::populate(lab, node, &busybox)?;
         }
+        if self.has_history {
+            history::populate(lab, node, &busybox)?;
+        }
         Ok(())
+    }
+
+    /// Reads and uses the history that [`Self::populate`] has stored. This changes it, so it can be called only once.
+    ///
+    /// # Errors
+    /// A file is missing.
+    ///
+    /// # Panics
+    /// A command fails, or prints something else than the release did.
+    pub fn verify_history(self, lab: &crate::Lab, node: &Node) -> Result<()> {
+        if self.has_history { history::verify(lab, node) } else { Ok(()) }
     }
 
     /// Uses the routes, certificates, backup target and repository that [`Self::populate`] has stored. This adds a
@@ -117,7 +156,7 @@ impl Earlier {
     pub fn verify_routes_and_backups(self, lab: &crate::Lab, node: &Node) {
         if self.has_routes_and_backups {
             routes_and_backups::verify_routes(lab, node);
-            routes_and_backups::verify_backups(node);
+            routes_and_backups::verify_backups(node, self.has_history);
         }
     }
 

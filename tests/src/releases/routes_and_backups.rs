@@ -1,6 +1,7 @@
 //! The routes, certificates and backups that a release stores for the upgrade tests.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,16 +11,20 @@ use crate::program::tool;
 use crate::{Lab, Node, swarm, wait_until};
 
 /// The directory of the repository and the clients' files. It is below the node's root, so that a fixture contains it.
-fn external_directory(node: &Node) -> String {
+pub(super) fn external_directory(node: &Node) -> String {
     node.root.join("external").display().to_string()
 }
 
-fn split(line: &str) -> Vec<&str> {
+fn root_link(node: &Node) -> PathBuf {
+    node.home.join(format!("root-{}", std::process::id()))
+}
+
+pub(super) fn split(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
 #[track_caller]
-fn skep(node: &Node, line: &str) -> String {
+pub(super) fn skep(node: &Node, line: &str) -> String {
     node.skep(&split(line)).ok()
 }
 
@@ -52,12 +57,18 @@ pub(super) fn populate(lab: &Lab, node: &Node, busybox: &str) -> Result<()> {
 
     let file = format!("{}/file", mountpoint(node, "saved"));
     fs::write(&file, "before the backup")?;
-    skep(node, &format!("backup target create offsite --url {directory}/repository --password password"));
+    // No later lab has this path, so a fixture's daily check, which is overdue there, cannot replace the stored result.
+    let link = root_link(node);
+    std::os::unix::fs::symlink(&node.root, &link)?;
+    skep(
+        node,
+        &format!("backup target create offsite --url {}/external/repository --password password", link.display()),
+    );
     skep(node, "volume backup saved --target offsite");
     Ok(fs::write(&file, "after the backup")?)
 }
 
-fn mountpoint(node: &Node, volume: &str) -> String {
+pub(super) fn mountpoint(node: &Node, volume: &str) -> String {
     node.skep(&["volume", "inspect", "-f", "{{.Mountpoint}}", volume]).ok()
 }
 
@@ -80,12 +91,13 @@ pub(super) fn verify_routes(lab: &Lab, node: &Node) {
     }
 }
 
-/// The stored data gets an ID, and the stored snapshot stays listed and restorable beside new ones, whatever their retention.
-pub(super) fn verify_backups(node: &Node) {
+/// The stored data gets an ID, and the stored snapshot stays listed and restorable beside new ones. Retention counts it only if it has
+/// a data ID.
+pub(super) fn verify_backups(node: &Node, has_data_ids: bool) {
     let (targets, url) = (skep(node, "backup target ls"), format!("{}/repository", external_directory(node)));
     assert!(targets.contains("offsite") && targets.contains("/external/repository"), "{targets}");
     // A fixture is unpacked at another path than it was written at.
-    if !targets.contains(&url) {
+    if !targets.contains(&url) && !root_link(node).exists() {
         skep(node, &format!("backup target update offsite --url {url}"));
     }
     let restore = |volume: &str, at: &str| {
@@ -98,8 +110,17 @@ pub(super) fn verify_backups(node: &Node) {
         let id = skep(node, "volume ls --all-nodes --filter name=saved --format {{.DataID}}");
         if id.is_empty() { Err(skep(node, "volume ls --all-nodes")) } else { Ok(id) }
     });
-    let [_, newest] = [(); 2].map(|()| skep(node, "volume backup saved --target offsite --keep-last 1"));
-    assert_eq!(skep(node, "backup ls offsite --format {{.ID}}:{{.DataID}}"), format!("{stored}:\n{newest}:{data_id}"));
+    let back_up = |keep: u8| skep(node, &format!("volume backup saved --target offsite --keep-last {keep}"));
+    let (stored_id, newest) = if has_data_ids {
+        (data_id.as_str(), back_up(2))
+    } else {
+        back_up(1);
+        ("", back_up(1))
+    };
+    assert_eq!(
+        skep(node, "backup ls offsite --format {{.ID}}:{{.DataID}}"),
+        format!("{stored}:{stored_id}\n{newest}:{data_id}")
+    );
     skep(node, "backup prune offsite");
     skep(node, "backup check offsite --read-data");
     assert_eq!(restore("new", "latest").as_deref(), Ok("after the backup"));

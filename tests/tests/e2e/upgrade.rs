@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_tests::http::Connection;
 use skep_tests::images::tutorial::welcome;
-use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, SECOND, THIRD};
+use skep_tests::releases::{Earlier, FIRST, FIXTURE_ADDRESS, FOURTH, SECOND, THIRD};
 use skep_tests::swarm::{self, containers, wait_mesh, wait_running, wait_status};
 use skep_tests::{Lab, Node, skep, wait_until};
 
@@ -143,6 +143,7 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
         assert!(node.skep(&["logs", &name]).ok().contains("GET / HTTP"));
     }
     earlier.verify(one, 1);
+    earlier.verify_history(&lab, one).unwrap();
     earlier.verify_routes_and_backups(&lab, one);
     one.skep(&["update", "--restart", "always", "--pids-limit", "50", "box"]).ok();
     one.skep(&["run", "--rm", "--network", "container:box", "busybox", "true"]).ok();
@@ -176,7 +177,21 @@ fn open_stored_data(earlier: Earlier) {
     wait_status(node, "node1", "Ready");
     node.skep(&["start", "box"]).ok();
     earlier.verify(node, 2);
+    earlier.verify_history(&lab, node).unwrap();
     earlier.verify_routes_and_backups(&lab, node);
+}
+
+#[test]
+fn version_is_newer_than_that_of_every_earlier_release() {
+    let parse = |version: &str| version.split('.').map(|part| part.parse().unwrap()).collect::<Vec<u32>>();
+    let output = skep_tests::program::tool(&[skep::binary().unwrap().to_str().unwrap(), "--version"]).unwrap();
+    let version = parse(output.split(' ').nth(2).unwrap());
+    for release in skep_tests::releases::ALL {
+        assert!(
+            version > parse(release.version),
+            "{output}: raise the version in Cargo.toml above that of {release:?}"
+        );
+    }
 }
 
 #[test]
@@ -192,6 +207,11 @@ fn current_version_reads_data_directory_written_by_skep_0_1_0() {
 #[test]
 fn current_version_reads_data_directory_written_by_skep_0_2_0() {
     open_stored_data(THIRD);
+}
+
+#[test]
+fn current_version_reads_data_directory_written_by_the_preview_of_0_3_0() {
+    open_stored_data(FOURTH);
 }
 
 /// Only in `make test-all`, which builds the earlier releases.
@@ -234,5 +254,10 @@ mod extended {
     #[test]
     fn running_skep_0_2_0_swarm_upgrades_to_the_current_version() {
         upgrade_a_running_swarm(THIRD);
+    }
+
+    #[test]
+    fn running_swarm_of_the_preview_of_0_3_0_upgrades_to_the_current_version() {
+        upgrade_a_running_swarm(FOURTH);
     }
 }

@@ -130,8 +130,13 @@ impl Swarm {
                         binary,
                         is_autolocked && upgrade_rank != Rank::Worker,
                     );
-                    let warning = rollback_warning(&status, &rollback_state, &action);
-                    upgrade_plan.warnings.extend(warning.map(|warning| format!("{}: {warning}", node.hostname())));
+                    let warnings = [
+                        rollback_warning(&status, &rollback_state, &action),
+                        other_build_warning(&status, release.version(), binary),
+                    ];
+                    upgrade_plan
+                        .warnings
+                        .extend(warnings.iter().flatten().map(|warning| format!("{}: {warning}", node.hostname())));
                     action
                 }
             };
@@ -299,6 +304,14 @@ fn rollback_warning(status: &BinaryStatus, rollback: &Rollback, action: &Action)
         (Rollback::Performed(reason), _) => Some(format!("its last upgrade was {}", describe_rollback(status, reason))),
         _ => None,
     }
+}
+
+fn other_build_warning(status: &BinaryStatus, version: &str, binary: &Binary) -> Option<String> {
+    (status.version == version && status.running_sha256 != binary.sha256).then(|| {
+        format!(
+            "it runs another build of {version}, which may be the newer one: compare the commits in `skep --version`"
+        )
+    })
 }
 
 fn is_node_ready(node: &Node) -> bool {
