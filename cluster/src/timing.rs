@@ -74,7 +74,7 @@ impl Timing {
         self.scaled_millis(if self.has_large_frames { 20_000 } else { 2500 })
     }
 
-    /// How long a node whose session broke has to register again before its tasks are rescheduled. Nodes notice the
+    /// How long a node whose session broke has to register again if its host is silent too. Nodes notice the
     /// loss of the manager that proxies their session up to [`Timing::keepalive_interval`] after the leader does.
     pub(crate) fn node_reconnect_timeout(self) -> Duration {
         self.scaled_millis(1500)

@@ -319,7 +319,7 @@ pub(super) async fn announce_restart(config: &AgentConfig) {
         };
         client.heartbeat(last_heartbeat).await.map_err(SessionError::from)
     };
-    // If the leader misses the restart announcement, it marks the node down after the usual, shorter timeout.
+    // If the leader misses the restart announcement, it waits only if it can tell that this host is up.
     let _ = config.env.clock.timeout(config.timing.scaled_millis(LAST_HEARTBEAT_TIMEOUT_MS), send_announcement).await;
 }
 

@@ -18,6 +18,7 @@ pub(crate) mod tables;
 mod usage;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ use tracing::Instrument;
 use self::debounce::Debouncer;
 use crate::env::AgentEnv;
 use crate::model::{
-    Cluster, HEARTBEAT_DEFAULT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX, TaskId,
-    TaskReport, TaskStatus, is_usable_data_path_address,
+    Cluster, HEARTBEAT_DEFAULT, NODE_PORT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX,
+    TaskId, TaskReport, TaskStatus, is_usable_data_path_address,
 };
 use crate::node_reports::NodeReports;
 use crate::proto::{
@@ -47,7 +48,7 @@ use crate::proto::{
 use crate::store::Store;
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
-use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer};
+use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer, Peers};
 use crate::usage::UsageHub;
 use crate::{api, proto};
 use drains::ApplyProgress;
@@ -93,6 +94,7 @@ struct Shared {
     complete_sets: Semaphore,
     log_throttle: LogThrottle,
     unreachability_check: OnceLock<UnreachabilityCheck>,
+    peers: OnceLock<Arc<Peers>>,
 }
 
 impl Dispatcher {
@@ -116,6 +118,7 @@ impl Dispatcher {
                 tables: watch::Sender::default(),
                 complete_sets: Semaphore::new(feeds::FULL_SYNCS_MAX),
                 unreachability_check: OnceLock::new(),
+                peers: OnceLock::new(),
             }),
         }
     }
@@ -123,6 +126,12 @@ impl Dispatcher {
     /// Sets the check that runs before any node is marked as down.
     pub(crate) fn with_unreachability_check(self, check: UnreachabilityCheck) -> Self {
         self.shared.unreachability_check.get_or_init(|| check);
+        self
+    }
+
+    /// Sets the network through which the dispatcher probes the host of a disconnected node.
+    pub(crate) fn with_peers(self, peers: Arc<Peers>) -> Self {
+        self.shared.peers.get_or_init(|| peers);
         self
     }
 
@@ -175,6 +184,14 @@ impl Shared {
         let configured_period =
             self.store.view().cluster().map_or(HEARTBEAT_DEFAULT, |cluster| Cluster::heartbeat_period(cluster));
         self.timing.scale_duration(configured_period)
+    }
+
+    /// Whether the node's host answers within the time that the node has to reconnect.
+    async fn is_host_up(&self, node: &NodeId) -> bool {
+        let ip = self.store.view().nodes().get(node).and_then(|node| node.data_path()?.parse().ok());
+        let (Some(ip), Some(peers)) = (ip, self.peers.get()) else { return false };
+        let probe = self.stop.run_until_cancelled(peers.is_host_up(SocketAddr::new(ip, NODE_PORT)));
+        matches!(self.env.clock.timeout(self.timing.node_reconnect_timeout(), probe).await, Ok(Some(true)))
     }
 
     /// Finds another live node that has the data path address `addr`. An unresponsive node does not count, because it may be the same host
@@ -504,7 +521,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
             heartbeat_period,
             progress,
             schema_level,
-            connection_liveness,
+            connection_liveness.clone(),
         )?;
         let now_ns = self.shared.env.clock.now_ns();
         let addr = caller.addr;
@@ -548,6 +565,12 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
             if !session.ended.is_cancelled() {
                 let timeout = dispatcher_state.timing.node_reconnect_timeout();
                 dispatcher_state.sessions.mark_disconnected(&caller.node_id, &session.id, timeout);
+                // The leader does not see the connection of a node whose session another manager relays.
+                if !dispatcher_state.sessions.is_node_alive(&caller.node_id)
+                    && (connection_liveness.is_closed_by_peer() || dispatcher_state.is_host_up(&caller.node_id).await)
+                {
+                    dispatcher_state.sessions.await_agent_restart(&caller.node_id, dispatcher_state.heartbeat_period());
+                }
             }
         };
         self.shared.streams.spawn(send_messages.instrument(span));

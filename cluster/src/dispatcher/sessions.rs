@@ -322,6 +322,18 @@ impl Sessions {
         });
     }
 
+    /// Gives a disconnected node as long as after an announced restart. Its host is up, so its tasks still run.
+    pub(super) fn await_agent_restart(&self, node: &NodeId, period: Duration) {
+        let now = self.now();
+        self.with_entries(|nodes| {
+            if let Some(entry) = nodes.get_mut(node).filter(|entry| entry.lost.is_some()) {
+                entry.restart_timeout(now, period);
+                // The node still counts as disconnected, so it may return from another address.
+                entry.lost = entry.deadline();
+            }
+        });
+    }
+
     /// Gives nodes a grace period to register with a new leader.
     pub(super) fn await_node_registration<'a>(&self, ids: impl Iterator<Item = &'a NodeId>, period: Duration) {
         let last_heartbeat = Some(LastHeartbeat { at: self.now(), period, missed: MISSED_BY_NEW_LEADER });
@@ -574,6 +586,17 @@ mod tests {
         swarm.lose(0);
         assert_eq!(swarm.after(PERIOD, &[0]), (0, 0));
         assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX, &[0]), (1, 0));
+    }
+
+    #[test]
+    fn disconnected_node_whose_host_is_up_gets_full_heartbeat_timeout() {
+        let swarm = Swarm::new(5);
+        assert_eq!(swarm.after(PERIOD, &[0]), (0, 0));
+        swarm.lose(0);
+        swarm.sessions.await_agent_restart(&swarm.nodes[0].0, PERIOD);
+        assert!(!swarm.sessions.is_node_alive(&swarm.nodes[0].0));
+        assert_eq!(swarm.after(PERIOD * MISSED_HEARTBEATS_MAX - TIMEOUT, &[0]), (0, 0));
+        assert_eq!(swarm.after(TIMEOUT, &[0]), (1, 0));
     }
 
     #[test]

@@ -542,7 +542,7 @@ fn port_reachability_check(reachability_monitor: Arc<ReachabilityMonitor>) -> Un
     })
 }
 
-/// The node of the previous leader, if it has been silent for longer than a worker is given to reconnect.
+/// The node of the previous leader, if its host has been silent for longer than a worker is given to reconnect.
 async fn find_unreachable_previous_leader(
     raft: Arc<RaftNode>,
     deps: ManagerDeps,
@@ -550,12 +550,15 @@ async fn find_unreachable_previous_leader(
 ) -> Option<NodeId> {
     let previous_leader = previous_leader?;
     let reconnect_timeout = deps.timing.node_reconnect_timeout();
-    deps.env.clock.sleep(reconnect_timeout).await;
+    let addr = crate::transport::parse_address(&previous_leader.addr, crate::DEFAULT_PORT).ok()?;
+    let probe = deps.env.clock.timeout(reconnect_timeout, deps.peers.is_host_up(addr));
+    let (is_host_up, ()) = tokio::join!(probe, deps.env.clock.sleep(reconnect_timeout));
     // A demoted manager is no longer contacted, so its silence proves nothing.
     let is_member = raft.members().iter().any(|member| member.raft_id == previous_leader.raft_id);
     // Count only contact with the previous leader during the timeout that has just elapsed. A response from before this manager became
     // leader, such as during startup, does not show that the previous leader is still alive.
-    let has_responded = raft.has_member_responded_within(previous_leader.raft_id, reconnect_timeout)
+    let has_responded = is_host_up.unwrap_or(false)
+        || raft.has_member_responded_within(previous_leader.raft_id, reconnect_timeout)
         || raft.has_sent_pre_vote(previous_leader.raft_id, reconnect_timeout);
     (is_member && !has_responded).then(|| previous_leader.node_id.into())
 }
@@ -572,6 +575,7 @@ fn start_reconcilers(
     let store: Arc<dyn Store> = raft.clone();
     let clone_env = || deps.env.clone();
     let dispatcher = Dispatcher::new(store.clone(), deps.timing, clone_env(), stop_token.clone())
+        .with_peers(deps.peers.clone())
         .with_unreachability_check(port_reachability_check(reachability_monitor.clone()));
     let log_broker = LogBroker::new(store.clone(), clone_env(), stop_token.clone());
     let problem_monitor =

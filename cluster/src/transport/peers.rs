@@ -57,6 +57,8 @@ pub struct Peers {
     connect: Box<ConnectFn>,
     channels: Mutex<HashMap<(String, ConnectionKind), Channel>>,
     shortcut: watch::Sender<Option<AddressOverride>>,
+    /// False if a custom connector simulates the network.
+    uses_tcp: bool,
 }
 
 impl std::fmt::Debug for Peers {
@@ -77,12 +79,17 @@ impl Peers {
                 (target, tls.current_credentials().client.clone())
             })
         });
-        Self { shortcut: address_override, ..peers }
+        Self { shortcut: address_override, uses_tcp: true, ..peers }
     }
 
     /// Creates a pool with a custom connector.
     pub(crate) fn with_connector(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
-        Self { connect: Box::new(connect), channels: Mutex::default(), shortcut: watch::Sender::new(None) }
+        Self {
+            connect: Box::new(connect),
+            channels: Mutex::default(),
+            shortcut: watch::Sender::new(None),
+            uses_tcp: false,
+        }
     }
 
     /// Redirects new connections from the first address to the second.
@@ -115,6 +122,14 @@ impl Peers {
         let channel = (self.connect)(addr)?;
         channels.insert(key, channel.clone());
         Ok(channel)
+    }
+
+    /// Whether a host accepts or refuses a TCP connection to `addr`. Its kernel answers even while its agent is dead.
+    pub(crate) async fn is_host_up(&self, addr: SocketAddr) -> bool {
+        let is_answer = |error: io::Error| {
+            matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
+        };
+        self.uses_tcp && TcpStream::connect(addr).await.err().is_none_or(is_answer)
     }
 
     /// Drops the connections to `addr`; the next requests reconnect.

@@ -17,9 +17,50 @@ use skep_tests::images::tutorial::welcome;
 use skep_tests::swarm::{self, containers, running, wait_mesh, wait_running, wait_status};
 use skep_tests::{Lab, Node, slow, sweep, wait_until};
 
+/// Kills the agents of `nodes` in turn, for longer than a silent host would keep its tasks.
+fn assert_tasks_survive_killed_agents(lab: &Lab, nodes: &[&Node]) {
+    let one = lab.node(1);
+    // The restart may take long on a busy machine. The time limit for a silent host does not depend on this period.
+    one.skep(&["swarm", "update", "--dispatcher-heartbeat", "30s"]).ok();
+    one.skep(&["service", "create", "-d", "--name", "web", "--mode", "global", "nginx"]).ok();
+    wait_running(one, "web", lab.nodes.len());
+    let before = crate::upgrade::processes(lab, "web.");
+    for (index, node) in nodes.iter().enumerate() {
+        node.kill_agent();
+        std::thread::sleep(Duration::from_secs(6));
+        node.start_agent().unwrap();
+        swarm::wait_leader(lab);
+        // A new task shows that the agent has applied the leader's decisions.
+        let (name, constraint) = (format!("probe{index}"), format!("node.hostname=={}", node.name));
+        one.skep(&["service", "create", "-d", "--name", &name, "--constraint", &constraint, "nginx"]).ok();
+        wait_running(one, &name, 1);
+        wait_running(one, "web", lab.nodes.len());
+        assert_eq!(crate::upgrade::processes(lab, "web."), before, "after killing the agent of {}", node.name);
+    }
+}
+
+#[test]
+fn killed_agent_of_a_worker_keeps_its_tasks() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    assert_tasks_survive_killed_agents(&lab, &[lab.node(2)]);
+}
+
+#[test]
+fn killed_agent_of_the_leader_or_of_a_relayed_worker_keeps_its_tasks() {
+    let lab = Lab::new(4).unwrap();
+    swarm::form(&lab, 3);
+    let (leader, worker) = (swarm::wait_leader(&lab), lab.node(4));
+    // The worker can reach the leader only through another manager.
+    let rule = format!("ip daddr {} tcp dport 2377 reject with tcp reset", leader.address);
+    let table = format!("table ip relayed {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+    worker.namespace.tool(&["nft", &table]).unwrap();
+    assert_tasks_survive_killed_agents(&lab, &[worker, leader]);
+}
+
 #[test]
 fn worker_tasks_survive_agent_loss_and_move_after_partition() {
-    // Longer timeouts: tasks are rescheduled soon after their agent dies, and the test has to check them before that.
+    // Longer timeouts: the test has to check the tasks of a dead agent before they are rescheduled.
     let lab = Lab::new(3).unwrap().patient();
     let (one, three) = (lab.node(1), lab.node(3));
     swarm::form(&lab, 1);

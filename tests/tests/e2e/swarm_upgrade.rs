@@ -16,8 +16,11 @@ use crate::upgrade::processes;
 
 /// A swarm of installed binaries.
 fn form(nodes: u8, managers: usize) -> (Vec<Host>, Lab) {
-    let mut lab = Lab::new(nodes).unwrap().patient();
-    let hosts: Vec<Host> = (1..=nodes).map(|number| Host::new(&lab, number.into()).unwrap()).collect();
+    install_and_form(Lab::new(nodes).unwrap().patient(), managers)
+}
+
+fn install_and_form(mut lab: Lab, managers: usize) -> (Vec<Host>, Lab) {
+    let hosts: Vec<Host> = (1..=lab.nodes.len()).map(|number| Host::new(&lab, number).unwrap()).collect();
     hosts.iter().for_each(|host| drop(host.node.skep(&["system", "install"]).ok()));
     lab.nodes = hosts.iter().map(Host::installed).collect();
     swarm::form(&lab, managers);

@@ -21,14 +21,14 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
     };
     let killed: Result<Vec<Duration>> =
         (0..rounds.min(5)).map(|_| lose_node(&lab, lab.node(MANAGERS + 1), agent, Node::start_agent)).collect();
-    print("agent killed, to its tasks elsewhere", killed?, "6 s");
+    print("agent killed, to its tasks elsewhere", killed?, "17 s");
     let cut: Result<Vec<Duration>> =
         (0..rounds.min(5)).map(|_| lose_node(&lab, lab.node(MANAGERS + 1), Node::partition, Node::heal)).collect();
     print("machine silent, to its tasks elsewhere", cut?, "6 s");
     let of_leader = |lose: &dyn Fn(&Node) -> Result<()>, find: fn(&Node) -> Result<()>| -> Result<Vec<Duration>> {
         (0..rounds.min(5)).map(|_| lose_node(&lab, leader(&lab)?, lose, find)).collect()
     };
-    print("leader killed, to its tasks elsewhere", of_leader(&agent, Node::start_agent)?, "6 s");
+    print("leader killed, to its tasks elsewhere", of_leader(&agent, Node::start_agent)?, "35 s");
     print("leader silent, to its tasks elsewhere", of_leader(&Node::partition, Node::heal)?, "6 s");
     Ok(())
 }

@@ -8,7 +8,7 @@ use skep_tests::releases::{marked_binary, write_release};
 use skep_tests::swarm::wait_running;
 use skep_tests::{Finished, Lab, program, skep, wait_until};
 
-use super::form;
+use super::{form, install_and_form};
 use crate::upgrade::processes;
 
 const UNIT_IS_RESTORED: &str = "! grep broken /usr/local/lib/systemd/system/skep-agent.service";
@@ -16,7 +16,9 @@ const UNIT_IS_RESTORED: &str = "! grep broken /usr/local/lib/systemd/system/skep
 fn broken_binary(lab: &Lab, fault: &str) -> Vec<u8> {
     let (source, path) =
         (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/swarm_upgrade/broken.c"), lab.directory().join(fault));
-    tool(&["cc", "-Wall", "-Werror", &format!("-DFAULT={fault}"), "-o", path.to_str().unwrap(), source]).unwrap();
+    let trial = format!("-DTRIAL=\"{}/swarm/upgrade/trial.json\"", lab.nodes.last().unwrap().root.display());
+    tool(&["cc", "-Wall", "-Werror", &trial, &format!("-DFAULT={fault}"), "-o", path.to_str().unwrap(), source])
+        .unwrap();
     fs::read(path).unwrap()
 }
 
@@ -51,6 +53,20 @@ fn swarm_upgrade_rolls_back_failed_worker_and_touches_no_further_node() {
     }
     let plan = upgrade(&lab, &broken_binary(&lab, "AGENT_EXITS"), &["--dry-run"]);
     assert!(plan.stderr.contains("node2: its last upgrade was rolled back"), "{plan}");
+    assert!(plan.stderr.contains("node2: it runs another build of"), "{plan}");
+    assert_eq!(processes(&lab, "web."), before);
+}
+
+#[test]
+fn upgrade_rollback_that_kills_a_connected_agent_keeps_its_tasks() {
+    let (_hosts, lab) = install_and_form(Lab::new(2).unwrap(), 1);
+    lab.node(1).skep(&["swarm", "update", "--dispatcher-heartbeat", "30s"]).ok();
+    lab.node(1).skep(&["service", "create", "-d", "--name", "web", "--mode", "global", "nginx"]).ok();
+    wait_running(lab.node(1), "web", 2);
+    let before = processes(&lab, "web.");
+    upgrade(&lab, &broken_binary(&lab, "AGENT_NEVER_CONFIRMS"), &["--timeout", "10s"])
+        .fails_saying(1, &["stopped at node2: rolled back", "within 10 s"]);
+    wait_running(lab.node(1), "web", 2);
     assert_eq!(processes(&lab, "web."), before);
 }
 
