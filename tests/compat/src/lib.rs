@@ -16,3 +16,5 @@ mod sim_paths;
 mod v0_1_0;
 #[rustfmt::skip]
 mod v0_2_0;
+#[rustfmt::skip]
+mod v0_2_0_28c5d20d;
