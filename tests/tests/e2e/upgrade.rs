@@ -166,12 +166,25 @@ fn upgrade_a_running_swarm(earlier: Earlier) {
     });
 }
 
+/// A fixture's containers name the cgroup of the lab that wrote it. The lab that has this number now would kill them when it ends.
+fn adopt_cgroups(node: &Node) {
+    let stored_parent = regex::Regex::new(r"/skep-lab\d+/node1").unwrap();
+    for container in fs::read_dir(node.root.join("containers")).unwrap() {
+        let directory = container.unwrap().path();
+        for path in ["config.json", "state.json"].map(|name| directory.join(name)).iter().filter(|path| path.exists()) {
+            let record = fs::read_to_string(path).unwrap();
+            fs::write(path, &*stored_parent.replace_all(&record, node.cgroup_parent.as_str())).unwrap();
+        }
+    }
+}
+
 fn open_stored_data(earlier: Earlier) {
     let lab = Lab::without_images(1).unwrap();
     let node = lab.node(1);
     fs::create_dir_all(&node.root).unwrap();
     let (archive, root) = (earlier.fixture().display().to_string(), node.root.display().to_string());
     skep_tests::program::tool(&["tar", "--xattrs", "--xattrs-include=*", "-xpzf", &archive, "-C", &root]).unwrap();
+    adopt_cgroups(node);
     node.namespace.tool(&["ip", "address", "add", FIXTURE_ADDRESS, "dev", "eth0"]).unwrap();
     node.start_agent().unwrap();
     wait_status(node, "node1", "Ready");
