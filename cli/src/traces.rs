@@ -8,6 +8,7 @@
 
 use std::env;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Error, Result, bail};
@@ -20,7 +21,7 @@ use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanExporter, SpanLinks, SpanProcessor};
 use reqwest::blocking::Client;
 use skep_engine::TRACED;
-use skep_http::Resolver;
+use skep_http::{ClientSettings, Resolver};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Metadata, Subscriber};
@@ -76,16 +77,19 @@ pub(crate) fn exporter_from_environment() -> Result<Option<Traces>> {
     Ok(Some(Traces(span_processor)))
 }
 
-/// The HTTP client. On a host without CA certificates, it trusts the same roots as registry access.
+/// The HTTP client, which trusts the same roots as registry access.
 fn build_http_client() -> Result<Client> {
     let timeout = first_env_value(&["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]);
     let timeout = timeout.and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let timeout = timeout.unwrap_or(OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT);
-    let new_builder = || Client::builder().timeout(timeout).dns_resolver(std::sync::Arc::new(Resolver::default()));
-    new_builder().build().or_else(|_| {
-        let tls = skep_http::tls_client(&[], None, true).map_err(Error::msg)?;
-        Ok(new_builder().tls_backend_preconfigured(tls).build()?)
-    })
+    let ca_bundle = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from).filter(|path| path.exists());
+    let settings = ClientSettings { certificate_directories: Vec::new(), ..ClientSettings::new(ca_bundle) };
+    let tls = skep_http::tls_config_for_host("", &settings, true).map_err(Error::msg)?.for_host;
+    Ok(Client::builder()
+        .timeout(timeout)
+        .dns_resolver(std::sync::Arc::new(Resolver::default()))
+        .tls_backend_preconfigured(tls)
+        .build()?)
 }
 
 /// The resource attributes that identify this agent.

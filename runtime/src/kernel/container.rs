@@ -185,7 +185,7 @@ fn create_container(
         found: Rc::default(),
         terminal: Rc::default(),
     };
-    let cgroup_mask = CgroupMask::new(bundle_dir)?;
+    let cgroup_mask = CgroupMask::new()?;
     spec::write_config_json(config, bundle_dir, cgroup_mask.dummy_cgroup_path())?;
     let build_result = build_with_libcontainer(config, bundle_dir, stdio, executor);
     drop((child_end, cgroup_handles, cgroup_mask));
@@ -268,7 +268,12 @@ fn build_with_libcontainer(
         .with_stdin(stdio_descriptor(stdin)?)
         .with_stdout(stdio_descriptor(stdout)?)
         .with_stderr(stdio_descriptor(stderr)?);
-    builder.as_init(bundle_dir).with_systemd(false).build().map_err(create_error)
+    builder
+        .as_init(bundle_dir)
+        .with_systemd(false)
+        .build()
+        .map(|(container, _terminal)| container)
+        .map_err(create_error)
 }
 
 /// Strips libcontainer's error about removing the dummy cgroup, see [`CgroupMask`]: skep does that cleanup itself.

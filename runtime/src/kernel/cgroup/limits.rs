@@ -1,17 +1,37 @@
-//! Writes resource limits to the files of cgroup v1 and v2.
+//! Sets resource limits: with libcgroups in cgroup v2, and directly in v1, where libcgroups would also change the device rules.
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use libcgroups::common::{CgroupManager, ControllerOpt};
+use libcgroups::v2::manager::Manager;
+use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxPids, LinuxResources};
+use tracing::subscriber::NoSubscriber;
 
 use super::{CgroupLimits, KernelError, Paths, Result, block, cgroup_error, realtime, write_cgroup_file};
 
 /// Applies the requested limits. A missing controller is an error only if a limit needs it.
 pub(super) fn apply_resource_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     realtime::apply_realtime_bandwidth(paths, limits.cpu_rt_runtime, limits.cpu_rt_period)?;
+    let has_memory_v1_setting = paths.version() == 1 && (limits.memory_swappiness.is_some() || limits.oom_kill_disable);
+    let needs = [
+        ("memory", "a memory limit", limits.memory.is_some() || has_memory_v1_setting),
+        ("memory", "a memory reservation", limits.memory_reservation.is_some()),
+        ("cpu", "a CPU limit", limits.cpu_quota.is_some() || limits.cpu_period.is_some()),
+        ("cpu", "a CPU weight", limits.cpu_shares.is_some()),
+        ("cpuset", "a set of CPUs", limits.cpuset_cpus.is_some()),
+        ("cpuset", "a set of memory nodes", limits.cpuset_mems.is_some()),
+        ("pids", "a limit of processes", limits.pids.is_some()),
+    ];
+    // In cgroup v2, all controllers have the same directory.
+    let mut directory = None;
+    for (controller, feature, _) in needs.into_iter().filter(|(.., is_needed)| *is_needed) {
+        directory = Some(paths.require_controller_directory(controller, feature)?);
+    }
     match paths.version() {
         1 => apply_v1_limits(paths, limits, warnings)?,
-        _ => apply_v2_limits(paths, limits, warnings)?,
+        _ => apply_v2_limits(directory.as_deref(), limits, warnings)?,
     }
     block::apply_block_io_limits(paths, limits.blkio_weight, &limits.block_devices, warnings)
 }
@@ -26,26 +46,20 @@ pub(super) fn memory_plus_swap_limit(limits: &CgroupLimits) -> Option<i64> {
 }
 
 fn apply_v1_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
-    let memory_settings = [limits.memory, limits.memory_reservation, limits.memory_swappiness];
-    if memory_settings.iter().any(Option::is_some) || limits.oom_kill_disable {
-        apply_v1_memory_limits(&paths.require_controller_directory("memory", "a memory limit")?, limits, warnings)?;
+    if let Some(directory) = paths.controller_directory("memory") {
+        apply_v1_memory_limits(&directory, limits, warnings)?;
     }
-    if let Some(period) = limits.cpu_period {
-        let cpu_dir = paths.require_controller_directory("cpu", "a CPU limit")?;
-        write_cgroup_file(&cpu_dir.join("cpu.cfs_period_us"), &period.to_string())?;
-    }
-    if let Some(quota) = limits.cpu_quota {
-        let cpu_dir = paths.require_controller_directory("cpu", "a CPU limit")?;
-        write_cgroup_file(&cpu_dir.join("cpu.cfs_quota_us"), &quota.to_string())?;
-    }
-    if let Some(shares) = limits.cpu_shares {
-        let cpu_dir = paths.require_controller_directory("cpu", "a CPU weight")?;
-        write_cgroup_file(&cpu_dir.join("cpu.shares"), &shares.to_string())?;
-    }
-    apply_cpuset(paths, limits)?;
-    if let Some(pids) = limits.pids {
-        let directory = paths.require_controller_directory("pids", "a limit of processes")?;
-        write_cgroup_file(&directory.join("pids.max"), &format_limit_or_max(pids))?;
+    for (controller, file, value) in [
+        ("cpu", "cpu.cfs_period_us", limits.cpu_period.map(|period| period.to_string())),
+        ("cpu", "cpu.cfs_quota_us", limits.cpu_quota.map(|quota| quota.to_string())),
+        ("cpu", "cpu.shares", limits.cpu_shares.map(|shares| shares.to_string())),
+        ("cpuset", "cpuset.cpus", limits.cpuset_cpus.clone()),
+        ("cpuset", "cpuset.mems", limits.cpuset_mems.clone()),
+        ("pids", "pids.max", limits.pids.map(format_limit_or_max)),
+    ] {
+        if let Some((value, directory)) = value.zip(paths.controller_directory(controller)) {
+            write_cgroup_file(&directory.join(file), &value)?;
+        }
     }
     Ok(())
 }
@@ -84,60 +98,36 @@ fn apply_v1_memory_limits(directory: &Path, limits: &CgroupLimits, warnings: &mu
     Ok(())
 }
 
-fn apply_cpuset(paths: &Paths, limits: &CgroupLimits) -> Result<()> {
-    if let Some(cpus) = &limits.cpuset_cpus {
-        write_cgroup_file(&paths.require_controller_directory("cpuset", "a set of CPUs")?.join("cpuset.cpus"), cpus)?;
-    }
-    if let Some(nodes) = &limits.cpuset_mems {
-        write_cgroup_file(
-            &paths.require_controller_directory("cpuset", "a set of memory nodes")?.join("cpuset.mems"),
-            nodes,
-        )?;
-    }
-    Ok(())
-}
-
-fn apply_v2_limits(paths: &Paths, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
-    if let Some(memory) = limits.memory {
-        let directory = paths.require_controller_directory("memory", "a memory limit")?;
-        write_cgroup_file(&directory.join("memory.max"), &format_limit_or_max(memory))?;
-        let swap_file = directory.join("memory.swap.max");
-        match memory_plus_swap_limit(limits) {
-            Some(memory_plus_swap) if swap_file.exists() => {
-                let swap_limit = if memory_plus_swap < 0 { -1 } else { (memory_plus_swap - memory).max(0) };
-                write_cgroup_file(&swap_file, &format_limit_or_max(swap_limit))?;
-            }
-            Some(_) if limits.memory_swap.is_some_and(|swap_limit| swap_limit > 0) => {
-                warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
-            }
-            _ => {}
-        }
-    }
-    if let Some(reservation) = limits.memory_reservation {
-        let directory = paths.require_controller_directory("memory", "a memory reservation")?;
-        write_cgroup_file(&directory.join("memory.low"), &format_limit_or_max(reservation))?;
-    }
+/// `directory` is `None` if no limit needs a controller.
+fn apply_v2_limits(directory: Option<&Path>, limits: &CgroupLimits, warnings: &mut Vec<String>) -> Result<()> {
     let unsupported_flags =
         [("oom-kill-disable", limits.oom_kill_disable), ("memory-swappiness", limits.memory_swappiness.is_some())];
     for (flag, _) in unsupported_flags.into_iter().filter(|(_, is_set)| *is_set) {
         warnings.push(format!("cgroup version 2 does not support --{flag}: discarded"));
     }
-    if limits.cpu_quota.is_some() || limits.cpu_period.is_some() {
-        let directory = paths.require_controller_directory("cpu", "a CPU limit")?;
-        let quota = limits.cpu_quota.map_or_else(|| "max".to_owned(), format_limit_or_max);
-        let period = limits.cpu_period.unwrap_or(100_000);
-        write_cgroup_file(&directory.join("cpu.max"), &format!("{quota} {period}"))?;
+    let Some(directory) = directory else { return Ok(()) };
+    // libcgroups knows only -1 for "unlimited".
+    let to_limit = |value: i64| if value == i64::MAX { -1 } else { value.max(-1) };
+    let mut memory = LinuxMemory::default();
+    memory.set_limit(limits.memory.map(to_limit)).set_reservation(limits.memory_reservation.map(to_limit));
+    if limits.memory.is_some() && directory.join("memory.swap.max").exists() {
+        memory.set_swap(memory_plus_swap_limit(limits).map(to_limit));
+    } else if limits.memory.is_some() && limits.memory_swap.is_some_and(|swap_limit| swap_limit > 0) {
+        warnings.push("the kernel does not support swap limits: memory limited without swap".to_owned());
     }
-    if let Some(shares) = limits.cpu_shares.filter(|shares| *shares > 0) {
-        let directory = paths.require_controller_directory("cpu", "a CPU weight")?;
-        write_cgroup_file(&directory.join("cpu.weight"), &weight_of_shares(shares).to_string())?;
-    }
-    apply_cpuset(paths, limits)?;
-    if let Some(pids) = limits.pids {
-        let directory = paths.require_controller_directory("pids", "a limit of processes")?;
-        write_cgroup_file(&directory.join("pids.max"), &format_limit_or_max(pids))?;
-    }
-    Ok(())
+    let mut cpu = LinuxCpu::default();
+    cpu.set_quota(limits.cpu_quota.map(to_limit)).set_period(limits.cpu_period).set_shares(limits.cpu_shares);
+    cpu.set_cpus(limits.cpuset_cpus.clone()).set_mems(limits.cpuset_mems.clone());
+    let pids = limits.pids.map(|limit| *LinuxPids::default().set_limit(to_limit(limit)));
+    let mut resources = LinuxResources::default();
+    resources.set_memory(Some(memory)).set_cpu(Some(cpu)).set_pids(pids);
+    let options =
+        ControllerOpt { resources: &resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
+    let apply = || Manager::new(directory.to_owned(), PathBuf::new()).and_then(|manager| manager.apply(&options));
+    // libcgroups warns about each controller that it does not know, such as rdma.
+    let result = tracing::subscriber::with_default(NoSubscriber::default(), apply);
+    // libcgroups' message already includes its causes.
+    result.map_err(|error| cgroup_error("set the limits of", directory)(io::Error::other(error.to_string())))
 }
 
 /// Converts v1 shares (2 to 262144) to a v2 weight (1 to 10000) as runc does: on a curve through the minimum, the
@@ -153,11 +143,7 @@ fn format_limit_or_max(value: i64) -> String {
 }
 
 pub(super) fn read_number(path: &Path) -> u64 {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    match text.trim() {
-        "max" => u64::MAX,
-        number => number.parse().unwrap_or(0),
-    }
+    libcgroups::stats::parse_single_value(path).unwrap_or(0)
 }
 
 /// Fills an empty cpuset with its parent's CPUs and memory nodes. In cgroup v1 a new cpuset is empty, and no process can join it until it
@@ -234,6 +220,44 @@ fn move_processes_to_leaf(directory: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Ordinary files stand in for the cgroup, so that this also runs on a host with cgroup v1.
+    #[test]
+    fn cgroup_v2_limits_are_written_in_the_units_of_the_kernel() -> std::result::Result<(), Box<dyn std::error::Error>>
+    {
+        let limits = CgroupLimits {
+            memory: Some(100),
+            memory_swap: Some(150),
+            memory_reservation: Some(40),
+            cpu_quota: Some(5000),
+            cpu_period: Some(10_000),
+            cpu_shares: Some(200),
+            cpuset_cpus: Some("1".to_owned()),
+            pids: Some(i64::MAX),
+            ..CgroupLimits::default()
+        };
+        let files = [
+            ("memory.swap.max", "50"),
+            ("memory.max", "100"),
+            ("memory.low", "40"),
+            ("cpu.max", "5000 10000"),
+            ("cpu.weight", "29"),
+            ("cpuset.cpus", "1"),
+            ("pids.max", "max"),
+            ("cgroup.controllers", ""),
+        ];
+        // The second kernel has no swap accounting.
+        for (files, warning_count) in [(&files[..], 0), (&files[1..], 1)] {
+            let (directory, mut warnings) = (tempfile::tempdir()?, Vec::new());
+            files.iter().try_for_each(|(name, _)| fs::write(directory.path().join(name), ""))?;
+            apply_v2_limits(Some(directory.path()), &limits, &mut warnings)?;
+            for (name, value) in files {
+                assert_eq!(fs::read_to_string(directory.path().join(name))?, *value, "{name}");
+            }
+            assert_eq!(warnings.len(), warning_count);
+        }
+        Ok(())
+    }
 
     #[test]
     fn cpu_shares_map_to_full_cgroup_v2_weight_range() {

@@ -6,8 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -23,34 +22,27 @@ use super::{Result, cgroup_error};
 #[derive(Debug)]
 #[must_use]
 pub(crate) enum CgroupMask {
-    /// The host's cgroup hierarchies are hidden from libcontainer behind a cgroup v2 mount at `/sys/fs/cgroup`. libcontainer is then
-    /// pointed at a dummy directory, so that it does not modify a real cgroup.
-    Detour {
-        /// The dummy cgroup path that is passed to libcontainer. It is relative to the cgroup v2 mount point, but resolves to an ordinary
-        /// directory outside the cgroup file system.
-        path: PathBuf,
-        /// True if skep mounted cgroup v2 over `/sys/fs/cgroup` to hide the host's cgroup v1 hierarchies. False on a host that uses only
-        /// cgroup v2.
-        is_mounted: bool,
-    },
-    /// The host's cgroup hierarchies are hidden from libcontainer by unmounting them in a private copy of the mount namespace. The `File`
-    /// is a handle to the original namespace, whose cgroup mounts are needed again when the container restarts.
-    Apart(File),
+    /// The dummy cgroup is mounted over `/sys/fs/cgroup`. With v2, libcontainer does not read the mount table as it does for each v1
+    /// controller.
+    Covered,
+    /// The hierarchies are unmounted or covered in a private copy of the mount namespace. The original namespace's cgroup mounts are needed
+    /// again when the container restarts.
+    Apart { original_namespace: File },
 }
 
 impl CgroupMask {
-    /// Hides the host's cgroup hierarchies from libcontainer. `directory` belongs to the container.
+    /// Hides the host's cgroup hierarchies from libcontainer.
     ///
     /// # Errors
     /// There are no cgroups, or nothing can be mounted.
-    pub(crate) fn new(directory: &Path) -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let hierarchies = discover_hierarchies()?;
         // On a host without cgroup v2, mounting it once would make every process appear in a v2 cgroup from then on.
         let cgroup_mask = match in_user_namespace()
             || !hierarchies.iter().any(|cgroup_hierarchy| cgroup_hierarchy.unified) && !has_v1_mount_outside_root()
         {
             true => Self::in_private_namespace(hierarchies),
-            false => Self::with_dummy_v2_path(directory),
+            false => Self::with_dummy_cgroup(),
         };
         cgroup_mask.map_err(cgroup_error("hide", Path::new(ROOT)))
     }
@@ -58,49 +50,54 @@ impl CgroupMask {
     fn in_private_namespace(hierarchies: Vec<Hierarchy>) -> io::Result<Self> {
         let original_namespace = File::open("/proc/self/ns/mnt")?;
         unshare(CloneFlags::CLONE_NEWNS)?;
-        let cgroup_mask = Self::Apart(original_namespace);
+        let cgroup_mask = Self::Apart { original_namespace };
         unmount_hierarchies(CACHED_HIERARCHIES.get_or_init(|| hierarchies))?;
         Ok(cgroup_mask)
     }
 
-    /// Points libcontainer at a dummy cgroup v2 directory whose `cgroup.procs` is a link to `/dev/null`. With v2, libcontainer writes its
-    /// PID to that file in whatever directory it is given, and does not read the mount table as it does for each v1 controller.
-    fn with_dummy_v2_path(directory: &Path) -> io::Result<Self> {
-        match symlink("/dev/null", directory.join("cgroup.procs")) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-        let parent_components = Path::new(ROOT).components().skip(1).map(|_| Path::new(".."));
-        let path = parent_components.collect::<PathBuf>().join(directory.strip_prefix("/").map_err(io::Error::other)?);
-        if statfs(ROOT)?.filesystem_type() == CGROUP2_SUPER_MAGIC {
-            return Ok(Self::Detour { path, is_mounted: false });
-        }
-        let original_namespace = File::open("/proc/self/ns/cgroup")?;
-        let cgroup_mask = mount_cgroup2_read_only().map(|()| Self::Detour { path, is_mounted: true });
-        setns(original_namespace, CloneFlags::CLONE_NEWCGROUP)?;
-        Ok(cgroup_mask?)
+    fn with_dummy_cgroup() -> io::Result<Self> {
+        let cgroup_mask = if is_cgroup2_at_root() {
+            mount(Some(ROOT), ROOT, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+            Self::Covered
+        } else {
+            let original_namespace = File::open("/proc/self/ns/cgroup")?;
+            let cgroup_mask = mount_cgroup2_read_only().map(|()| Self::Covered);
+            setns(original_namespace, CloneFlags::CLONE_NEWCGROUP)?;
+            cgroup_mask?
+        };
+        make_dummy_cgroup()?;
+        Ok(cgroup_mask)
     }
 
-    /// The cgroup path to give libcontainer; `None` if any path will do.
+    /// The cgroup path to give libcontainer; `None` if it finds no hierarchy. Once the mask is dropped, this path names the host's root
+    /// cgroup, so libcontainer must never be asked to kill, pause or delete the container.
     pub(crate) fn dummy_cgroup_path(&self) -> Option<&Path> {
-        match self {
-            Self::Detour { path, .. } => Some(path),
-            Self::Apart(_) => None,
-        }
+        is_cgroup2_at_root().then_some(Path::new("/"))
     }
 }
 
 impl Drop for CgroupMask {
     fn drop(&mut self) {
         let unmask_result = match self {
-            Self::Detour { is_mounted: false, .. } => Ok(()),
-            Self::Detour { .. } => umount2(ROOT, MntFlags::MNT_DETACH),
-            Self::Apart(original_namespace) => setns(original_namespace, CloneFlags::CLONE_NEWNS),
+            Self::Covered => umount2(ROOT, MntFlags::MNT_DETACH),
+            Self::Apart { original_namespace } => setns(original_namespace, CloneFlags::CLONE_NEWNS),
         };
         if let Err(errno) = unmask_result {
             tracing::warn!(%errno, "cannot unmask the cgroup hierarchies");
         }
     }
+}
+
+fn is_cgroup2_at_root() -> bool {
+    statfs(ROOT).is_ok_and(|file_system| file_system.filesystem_type() == CGROUP2_SUPER_MAGIC)
+}
+
+/// Turns the mask's cgroup v2 mount into a dummy. libcontainer writes its PID to `cgroup.procs`, which becomes `/dev/null`. After a failure
+/// it tries to kill the cgroup's processes, but finds none in that file, and `cgroup.kill` is read-only.
+fn make_dummy_cgroup() -> nix::Result<()> {
+    let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
+    mount(None::<&str>, ROOT, None::<&str>, read_only, None::<&str>)?;
+    mount(Some("/dev/null"), &Path::new(ROOT).join("cgroup.procs"), None::<&str>, MsFlags::MS_BIND, None::<&str>)
 }
 
 /// Mounts cgroup v2 read-only from a new cgroup namespace: a mount from the initial one would change the options
@@ -131,8 +128,8 @@ fn unmount_hierarchies(hierarchies: &[Hierarchy]) -> io::Result<()> {
     }
     Ok(match read_mounted_hierarchies().map_err(io::Error::other)?.iter().any(|remaining| !remaining.unified) {
         // In a user namespace, inherited cgroup mounts cannot be unmounted, only mounted over, so libcontainer still finds them in the
-        // mount table. Mount a read-only cgroup v2 on top, because libcontainer then does not move rootless processes to another cgroup.
-        true => mount_cgroup2_read_only(),
+        // mount table. It does not look there if the dummy cgroup is on top.
+        true => mount_cgroup2_read_only().and_then(|()| make_dummy_cgroup()),
         false => mount(Some("tmpfs"), ROOT, Some("tmpfs"), MsFlags::MS_RDONLY, Some("size=0k,nr_inodes=2")),
     }?)
 }

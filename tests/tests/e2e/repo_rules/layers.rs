@@ -9,6 +9,7 @@ use super::{assert_only_in, code, is_test, members, read, sources};
 /// Each crate's folder and the workspace crates that it depends on, without `skep-`.
 const DEPENDENCIES: &[(&str, &str)] = &[
     ("runtime/common", ""),
+    ("net/roots", ""),
     ("net/http", "common"),
     ("net/routes", "common"),
     ("net/dns01", "common http"),
