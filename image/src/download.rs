@@ -3,12 +3,13 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use futures::TryStreamExt;
 use reqwest::Url;
 use skep_common::blocking::run_blocking_or_unwind;
 use tokio::sync::mpsc;
 
 use crate::registries::{Endpoint, Scheme};
-use crate::registry::{RegistryError, RegistrySettings, Throughput, Transport};
+use crate::registry::{RegistryError, RegistrySettings, Transport};
 
 /// Maximum number of downloaded chunks queued for the reader.
 const QUEUED_CHUNKS_MAX: usize = 16;
@@ -23,14 +24,13 @@ pub async fn download<T: Send + 'static>(
     consume: impl FnOnce(&mut dyn Read) -> T + Send + 'static,
 ) -> Result<T, RegistryError> {
     let (transport, url) = transport_for_url(url, settings)?;
-    let mut response = transport.get_url(&url).await?;
+    let mut chunks = transport.body_chunks(transport.get_url(&url).await?);
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let consumer_task =
         run_blocking_or_unwind(move || consume(&mut ChunkReader { receiver, piece: Bytes::new(), is_over: false }));
-    let mut throughput = Throughput::default();
     let download_future = async {
         loop {
-            let chunk = transport.next_body_chunk(&mut response, &mut throughput).await;
+            let chunk = chunks.try_next().await;
             let is_last = !matches!(chunk, Ok(Some(_)));
             let (item, failure) = match chunk {
                 Ok(chunk) => (Ok(chunk.unwrap_or_default()), None),

@@ -14,17 +14,17 @@ pub use error::PushError;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use futures::stream::{self, StreamExt, TryStreamExt};
 use skep_common::blocking::run_blocking_or_unwind;
-use tokio::time::sleep;
 
 use crate::digest::{Digest, ImageId};
 use crate::export::ExportManifest;
 use crate::manifest::Descriptor;
 use crate::pull::{LayerEvent, Progress, PullOptions, with_progress};
 use crate::reference::Reference;
-use crate::registry::{PushTarget, RegistryError, ScopedUrl, Upload};
+use crate::registry::{PushTarget, RegistryError};
 use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
 
 /// Maximum number of repositories to try for a cross-repository mount of one blob.
@@ -45,7 +45,6 @@ pub struct Pushed {
 struct Push<'a> {
     store: &'a ImageStore,
     receiver: PushTarget<'a>,
-    options: &'a PullOptions,
     progress: &'a dyn Progress,
 }
 
@@ -92,7 +91,7 @@ pub async fn push(
         }
         connect_result => connect_result?,
     };
-    let image_push = Push { store, receiver: push_target, options, progress };
+    let image_push = Push { store, receiver: push_target, progress };
     // Collect the upload futures first, because a future that holds the `map` closure would not be `Send`.
     let upload_futures: Vec<_> = uploads.iter().map(|upload| image_push.push_blob(upload)).collect();
     stream::iter(upload_futures).buffer_unordered(options.parallel_layers.max(1)).try_collect::<()>().await?;
@@ -167,57 +166,25 @@ impl Push<'_> {
             report_event(LayerEvent::LayerExists);
             return Ok(());
         }
-        let mut upload_url = None;
         for source_repository in &upload.sources {
-            match self.receiver.start_upload(Some((&upload.blob.digest, source_repository))).await {
-                Ok(Upload::Mounted) => {
+            match self.receiver.mount_blob(&upload.blob.digest, source_repository).await {
+                Ok(()) => {
                     report_event(LayerEvent::Mounted { from: source_repository.clone() });
                     return Ok(());
                 }
-                // The registry did not mount the blob, and started a normal upload instead.
-                Ok(Upload::At(location)) => upload_url = Some(location),
                 Err(error) => {
                     tracing::debug!(%error, blob = %upload.blob.digest, from = %source_repository, "cannot mount the blob: uploading it instead")
                 }
             }
         }
-        let timeouts = &self.options.settings.timeouts;
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            let location = match upload_url.take() {
-                Some(location) => Upload::At(location),
-                None => self.receiver.start_upload(None).await?,
-            };
-            let Upload::At(location) = location else { return Ok(()) };
-            match self.upload_with_progress(upload, location, &report_event).await {
-                Ok(()) => break,
-                Err(error) if error.is_retryable() && attempt < timeouts.attempts => {
-                    let delay = timeouts.backoff_delay(attempt);
-                    tracing::debug!(%error, blob = %upload.blob.digest, wait = ?delay, "retrying the blob upload");
-                    report_event(LayerEvent::Retrying { seconds: delay.as_secs() });
-                    sleep(delay).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
-        }
+        let (sent_bytes, total) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
+        let file = self.store.blob_path(&upload.blob.digest);
+        let on_retry = |delay: Duration| report_event(LayerEvent::Retrying { seconds: delay.as_secs() });
+        let upload_future = self.receiver.upload_blob(&upload.blob, &file, &sent_bytes, on_retry);
+        with_progress(upload_future, &sent_bytes, |current| report_event(LayerEvent::Pushing { current, total }))
+            .await?;
         report_event(LayerEvent::Pushed);
         Ok(())
-    }
-
-    async fn upload_with_progress(
-        &self,
-        upload: &BlobUpload,
-        upload_url: ScopedUrl,
-        report_event: &impl Fn(LayerEvent),
-    ) -> Result<(), RegistryError> {
-        let (sent_bytes, total_bytes) = (Arc::new(AtomicU64::new(0)), upload.blob.size);
-        let file = self.store.blob_path(&upload.blob.digest);
-        let upload_future = self.receiver.upload_blob(upload_url, &upload.blob, &file, &sent_bytes);
-        with_progress(upload_future, &sent_bytes, |current| {
-            report_event(LayerEvent::Pushing { current, total: total_bytes })
-        })
-        .await
     }
 }
 

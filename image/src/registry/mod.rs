@@ -1,13 +1,19 @@
 //! Registry client: the parts of the OCI distribution-spec that pull and push need.
 //!
-//! Requests are sent with reqwest, and oci-client supplies the document types. `tests/registry/oci_client.rs` shows why its
-//! `Client` is not used.
+//! ```text
+//! Repository ──────► oci_client::Client ──────► Call, Relay ──────► Transport ──────► registry
+//! mirrors, resuming  manifests, blobs, uploads  a loopback port     TLS, proxies, tokens, redirects, retries
+//! ```
+//!
+//! Logins, searches, tag lists and referrers use the transport directly.
 
+mod call;
 mod challenge;
 mod error;
 mod failover;
 mod outgoing;
 mod redirect;
+mod relay;
 mod search;
 mod settings;
 mod transport;
@@ -17,15 +23,16 @@ pub use error::RegistryError;
 pub use search::SearchResult;
 pub use settings::{Credentials, RegistrySettings, Timeouts};
 
-pub(crate) use transport::{ScopedUrl, Throughput, Transport};
-pub(crate) use upload::{PushTarget, Upload};
+pub(crate) use transport::Transport;
+pub(crate) use upload::PushTarget;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::header::{ACCEPT, CONTENT_RANGE, HeaderMap, HeaderValue, RANGE};
-use reqwest::{Method, Response};
+use futures::TryStreamExt;
+use oci_client::client::{BlobResponse, SizedStream};
+use reqwest::Response;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -33,16 +40,18 @@ use crate::digest::Digest;
 use crate::manifest::{ACCEPTED_MEDIA_TYPES, Descriptor, MANIFEST_BYTES_MAX};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
+use call::{Call, LoopbackClient, UploadMode};
 use failover::{Failover, Health};
+use relay::{Relay, ResponseHead, Subject};
 use transport::{ErrorResponse, RequestOutcome};
 
-const DIGEST_HEADER: &str = "docker-content-digest";
 /// Maximum attempts for one blob download, even if each attempt makes some progress.
 const BLOB_ATTEMPTS_MAX: u32 = 50;
 
 /// One repository and all the endpoints that may have it.
 pub(crate) struct Repository {
     reference: Reference,
+    client: LoopbackClient,
     transports: Vec<Transport>,
     /// The health of each entry in `transports`.
     health: Mutex<Vec<Health>>,
@@ -83,6 +92,7 @@ impl Repository {
         let transports = endpoints.into_iter().map(new_transport).collect::<Result<_, _>>()?;
         Ok(Repository {
             reference: reference.clone(),
+            client: LoopbackClient::new(reference.domain(), &settings.timeouts, UploadMode::Monolithic)?,
             transports,
             health: endpoint_health,
             hint: credentials_hint,
@@ -90,25 +100,22 @@ impl Repository {
         })
     }
 
-    /// Resolves a tag to its digest without fetching the manifest; `None` if the registry does not report it, as some
-    /// lack HEAD support.
+    /// Resolves a tag to its digest, usually without fetching the manifest; `None` if the registry lacks HEAD support or the tag.
     pub(crate) async fn head_manifest_digest(&self, target: Target<'_>) -> Result<Option<Digest>, RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            let path = manifest_path(transport, target);
-            let head_result =
-                match self.request_from_endpoint(transport, Method::HEAD, &path, &accept_headers(), Some(target)).await
-                {
-                    // A GET confirms that the manifest is missing, and returns the registry's error message.
-                    Err(
-                        RegistryError::Status { status: 405 | 501, .. }
-                        | RegistryError::ManifestUnknown { .. }
-                        | RegistryError::NameUnknown { .. },
-                    ) => return Ok(None),
-                    head_result => head_result,
-                };
-            if let Some(response) = failover.record_endpoint_result(head_result) {
-                return Ok(response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()));
+            let call = Call::new(self, transport, Subject::Manifest(target)).await?;
+            let head_result = match call.run(call.client.fetch_manifest_digest(&call.image, &call.auth)).await {
+                // A GET confirms that the manifest is missing, and returns the registry's error message.
+                Err(
+                    RegistryError::Status { status: 405 | 501, .. }
+                    | RegistryError::ManifestUnknown { .. }
+                    | RegistryError::NameUnknown { .. },
+                ) => return Ok(None),
+                head_result => head_result,
+            };
+            if let Some(digest) = failover.record_endpoint_result(head_result) {
+                return Ok(digest.parse().ok());
             }
         }
         Err(failover.into_error())
@@ -130,35 +137,16 @@ impl Repository {
         transport: &Transport,
         target: Target<'_>,
     ) -> Result<(Digest, Vec<u8>), RegistryError> {
-        let path = manifest_path(transport, target);
-        let manifest_response =
-            self.request_from_endpoint(transport, Method::GET, &path, &accept_headers(), Some(target)).await?;
-        let header_digest =
-            manifest_response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let bytes = transport.read_body(manifest_response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
-        let lacks_version =
-            || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
-        if bytes.trim_ascii_start().starts_with(b"<") || (transport.endpoint.is_mirror && lacks_version()) {
-            let (detail, request) = (" with a page that is not a manifest".to_owned(), format!("GET /v2/{path}"));
-            return Err(RegistryError::Status { host: transport.host(), request, status: 200, detail });
+        if let Target::Referrers(digest) = target {
+            let path = format!("{}/referrers/{digest}", transport.endpoint.repository);
+            let response = self.require_success(transport, transport.get_api_path(&path).await, Some(target))?;
+            let bytes = read_manifest(transport, &format!("/v2/{path}"), response).await?;
+            return Ok((Digest::of(&bytes), bytes));
         }
-        let expected_digest = match target {
-            Target::Digest(digest) => Some(*digest),
-            Target::Tag(_) | Target::Referrers(_) => header_digest,
-        };
-        let actual_digest = expected_digest.map_or_else(
-            || Digest::of(&bytes),
-            |expected_digest: Digest| expected_digest.digest_with_same_algorithm(&bytes),
-        );
-        match expected_digest {
-            Some(expected_digest) if expected_digest != actual_digest => Err(RegistryError::WrongDigest {
-                host: transport.host(),
-                what: "manifest",
-                expected: expected_digest,
-                actual: actual_digest,
-            }),
-            _ => Ok((actual_digest, bytes)),
-        }
+        let call = Call::new(self, transport, Subject::Manifest(target)).await?;
+        let (bytes, digest) =
+            call.run(call.client.pull_manifest_raw(&call.image, &call.auth, &ACCEPTED_MEDIA_TYPES)).await?;
+        Ok((digest.parse().unwrap_or_else(|_| Digest::of(&bytes)), bytes.into()))
     }
 
     /// A small blob's bytes, verified.
@@ -186,32 +174,17 @@ impl Repository {
         document_kind: &'static str,
         bytes_max: u64,
     ) -> Result<Vec<u8>, RegistryError> {
-        let path = blob_path(transport, &blob.digest);
-        let response = self.request_from_endpoint(transport, Method::GET, &path, &HeaderMap::new(), None).await?;
-        let host = transport.host();
         if blob.size > bytes_max {
-            return Err(RegistryError::TooLarge { host, what: document_kind, bytes_max });
+            return Err(RegistryError::TooLarge { host: transport.host(), what: document_kind, bytes_max });
         }
-        let bytes = transport.read_body(response, document_kind, bytes_max as usize).await?;
-        if bytes.len() as u64 != blob.size {
-            let (expected_size, received_size) = (blob.size, bytes.len() as u64);
-            return Err(RegistryError::WrongSize {
-                host,
-                digest: blob.digest,
-                expected: expected_size,
-                received: received_size,
-            });
+        let call = Call::new(self, transport, Subject::Document { kind: document_kind, bytes_max }).await?;
+        let (digest, mut bytes) = (blob.digest.to_string(), Vec::new());
+        match call.run(call.client.pull_blob(&call.image, digest.as_str(), &mut bytes)).await {
+            Ok(()) | Err(RegistryError::WrongDigest { .. }) if bytes.len() as u64 != blob.size => {
+                Err(wrong_size_error(transport, blob, bytes.len() as u64))
+            }
+            result => result.map(|()| bytes),
         }
-        let actual_digest = blob.digest.digest_with_same_algorithm(&bytes);
-        if actual_digest != blob.digest {
-            return Err(RegistryError::WrongDigest {
-                host,
-                what: document_kind,
-                expected: blob.digest,
-                actual: actual_digest,
-            });
-        }
-        Ok(bytes)
     }
 
     /// Streams a blob into a channel. After a broken connection the download resumes at the same offset, from another
@@ -276,74 +249,26 @@ impl Repository {
         blob: &Descriptor,
         sink: &mut BlobSink<'_, F>,
     ) -> Result<(), RegistryError> {
-        let mut headers = HeaderMap::new();
-        let resume_offset = *sink.received;
-        if resume_offset > 0
-            && let Ok(range) = HeaderValue::from_str(&format!("bytes={resume_offset}-"))
-        {
-            headers.insert(RANGE, range);
-        }
-        let path = blob_path(transport, &blob.digest);
-        let mut response = match transport.request_api_path(Method::GET, &path, &headers).await? {
-            RequestOutcome::Good(response) => response,
-            RequestOutcome::Refused(error_response) => {
-                return Err(self.map_error_response(transport, error_response, None));
-            }
+        let call = Call::new(self, transport, Subject::Blob).await?;
+        // Given a descriptor instead of a digest, oci-client would fetch its `urls` by itself.
+        let digest = blob.digest.to_string();
+        let download = async {
+            let (BlobResponse::Full(chunks) | BlobResponse::Partial(chunks)) =
+                call.client.pull_blob_stream_partial(&call.image, digest.as_str(), *sink.received, None).await?;
+            Ok(sink.receive(&call.relay, blob, chunks).await)
         };
-        let range_start = content_range_start(&response);
-        let wrong_size_error = |received_bytes| RegistryError::WrongSize {
-            host: transport.host(),
-            digest: blob.digest,
-            expected: blob.size,
-            received: received_bytes,
-        };
-        if range_start > resume_offset {
-            let (host, reason) = (transport.host(), "it sent a different byte range than requested".into());
-            return Err(RegistryError::Broken { host, reason });
-        }
-        if let Some(length) = response.content_length()
-            && range_start.saturating_add(length) != blob.size
-        {
-            return Err(wrong_size_error(range_start.saturating_add(length)));
-        }
-        // A server without range support restarts at offset 0: skip the bytes already received.
-        let mut bytes_to_skip = resume_offset - range_start;
-        let mut throughput = Throughput::default();
-        while let Some(mut chunk) = transport.next_body_chunk(&mut response, &mut throughput).await? {
-            let skipped_bytes = bytes_to_skip.min(chunk.len() as u64);
-            bytes_to_skip -= skipped_bytes;
-            let chunk = chunk.split_off(usize::try_from(skipped_bytes).unwrap_or(usize::MAX));
-            if chunk.is_empty() {
-                continue;
-            }
-            let total_received = *sink.received + chunk.len() as u64;
-            if total_received > blob.size {
-                return Err(wrong_size_error(total_received));
-            }
-            if sink.sender.send(chunk).await.is_err() {
-                return Ok(());
-            }
-            *sink.received = total_received;
-            (sink.progress)(BlobEvent::Received(total_received));
-        }
-        if *sink.received < blob.size {
-            let (host, digest) = (transport.host(), blob.digest);
-            return Err(RegistryError::Truncated { host, digest, expected: blob.size, received: *sink.received });
-        }
-        Ok(())
+        call.run(download).await?
     }
 
-    /// Sends the request to each endpoint in turn until one succeeds.
-    async fn request_with_failover(
+    /// GETs a path from each endpoint in turn until one succeeds.
+    async fn get_with_failover(
         &self,
-        method: Method,
         path: impl Fn(&Transport) -> String,
-        headers: &HeaderMap,
         target: Option<Target<'_>>,
     ) -> Result<(&Transport, Response), RegistryError> {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
-            let result = self.request_from_endpoint(transport, method.clone(), &path(transport), headers, target).await;
+            let result = self.require_success(transport, transport.get_api_path(&path(transport)).await, target);
             if let Some(response) = failover.record_endpoint_result(result) {
                 return Ok((transport, response));
             }
@@ -351,16 +276,14 @@ impl Repository {
         Err(failover.into_error())
     }
 
-    /// Sends one request to one endpoint and maps error responses to Docker's messages.
-    async fn request_from_endpoint(
+    /// Returns a successful response, and maps the other outcomes to Docker's messages.
+    fn require_success(
         &self,
         transport: &Transport,
-        method: Method,
-        path: &str,
-        headers: &HeaderMap,
+        outcome: Result<RequestOutcome, RegistryError>,
         target: Option<Target<'_>>,
     ) -> Result<Response, RegistryError> {
-        match transport.request_api_path(method, path, headers).await {
+        match outcome {
             Ok(RequestOutcome::Good(response)) => Ok(response),
             Ok(RequestOutcome::Refused(error_response)) => {
                 Err(self.map_error_response(transport, error_response, target))
@@ -434,6 +357,48 @@ struct BlobSink<'a, F> {
     progress: &'a mut F,
 }
 
+impl<F: FnMut(BlobEvent)> BlobSink<'_, F> {
+    /// Passes on the bytes of one response that follow those already received.
+    async fn receive(
+        &mut self,
+        relay: &Relay<'_>,
+        blob: &Descriptor,
+        mut chunks: SizedStream,
+    ) -> Result<(), RegistryError> {
+        let (transport, ResponseHead { range_start, length, .. }) = (relay.transport, relay.response_head());
+        let broken = |reason| RegistryError::Broken { host: transport.host(), reason };
+        // A server without range support restarts at offset 0: skip the bytes already received.
+        let Some(mut bytes_to_skip) = self.received.checked_sub(range_start) else {
+            return Err(broken("it sent a different byte range than requested".to_owned()));
+        };
+        if let Some(size) = length.map(|length| range_start.saturating_add(length)).filter(|size| *size != blob.size) {
+            return Err(wrong_size_error(transport, blob, size));
+        }
+        while let Some(mut chunk) = chunks.try_next().await.map_err(|error| broken(error.to_string()))? {
+            let skipped_bytes = bytes_to_skip.min(chunk.len() as u64);
+            bytes_to_skip -= skipped_bytes;
+            let chunk = chunk.split_off(usize::try_from(skipped_bytes).unwrap_or(usize::MAX));
+            if chunk.is_empty() {
+                continue;
+            }
+            let total_received = *self.received + chunk.len() as u64;
+            if total_received > blob.size {
+                return Err(wrong_size_error(transport, blob, total_received));
+            }
+            if self.sender.send(chunk).await.is_err() {
+                return Ok(());
+            }
+            *self.received = total_received;
+            (self.progress)(BlobEvent::Received(total_received));
+        }
+        if *self.received < blob.size {
+            let (host, digest) = (transport.host(), blob.digest);
+            return Err(RegistryError::Truncated { host, digest, expected: blob.size, received: *self.received });
+        }
+        Ok(())
+    }
+}
+
 /// Asks a registry whether it accepts the credentials.
 pub(crate) async fn check_login(
     transports: impl Iterator<Item = Result<Transport, RegistryError>>,
@@ -442,7 +407,7 @@ pub(crate) async fn check_login(
     for transport in transports {
         let mut transport = transport?;
         transport.use_login_scopes();
-        let error = match transport.request_api_path(Method::GET, "", &HeaderMap::new()).await {
+        let error = match transport.get_api_path("").await {
             Ok(RequestOutcome::Good(_)) => return Ok(()),
             Ok(RequestOutcome::Refused(error_response)) if matches!(error_response.status, 401 | 403) => {
                 let host = transport.host();
@@ -470,32 +435,18 @@ fn more_specific_error(previous_error: Option<RegistryError>, error: RegistryErr
     }
 }
 
-fn accept_headers() -> HeaderMap {
-    HeaderMap::from_iter(
-        HeaderValue::from_str(&ACCEPTED_MEDIA_TYPES.join(", ")).ok().map(|media_types| (ACCEPT, media_types)),
-    )
+fn wrong_size_error(transport: &Transport, blob: &Descriptor, received: u64) -> RegistryError {
+    RegistryError::WrongSize { host: transport.host(), digest: blob.digest, expected: blob.size, received }
 }
 
-fn manifest_path(transport: &Transport, target: Target<'_>) -> String {
-    let repository = &transport.endpoint.repository;
-    match target {
-        Target::Tag(tag) => format!("{repository}/manifests/{tag}"),
-        Target::Digest(digest) => format!("{repository}/manifests/{digest}"),
-        Target::Referrers(digest) => format!("{repository}/referrers/{digest}"),
+/// Reads a manifest of limited size, and rejects the page of a web server that is not a registry.
+async fn read_manifest(transport: &Transport, path: &str, response: Response) -> Result<Vec<u8>, RegistryError> {
+    let bytes = transport.read_body(response, "manifest", MANIFEST_BYTES_MAX as usize).await?;
+    let lacks_version =
+        || !serde_json::from_slice(&bytes).is_ok_and(|it: serde_json::Value| it.get("schemaVersion").is_some());
+    if bytes.trim_ascii_start().starts_with(b"<") || (transport.endpoint.is_mirror && lacks_version()) {
+        let (detail, request) = (" with a page that is not a manifest".to_owned(), format!("GET {path}"));
+        return Err(RegistryError::Status { host: transport.host(), request, status: 200, detail });
     }
-}
-
-fn blob_path(transport: &Transport, digest: &Digest) -> String {
-    format!("{}/blobs/{digest}", transport.endpoint.repository)
-}
-
-/// The start offset of a partial response: `Content-Range: bytes 100-199/200`.
-fn content_range_start(response: &Response) -> u64 {
-    if response.status() != reqwest::StatusCode::PARTIAL_CONTENT {
-        return 0;
-    }
-    let range = response.headers().get(CONTENT_RANGE).and_then(|value| value.to_str().ok());
-    let start_offset =
-        range.and_then(|range| range.trim().strip_prefix("bytes ")?.split('-').next()?.trim().parse().ok());
-    start_offset.unwrap_or(u64::MAX)
+    Ok(bytes)
 }

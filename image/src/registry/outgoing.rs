@@ -1,28 +1,33 @@
-//! Replayable request bodies: bytes in memory, or a file range that is read again for each attempt.
+//! Replayable request bodies: bytes in memory, or a file range that is read again after a redirect or an expired token.
 
-use std::io::SeekFrom;
+use std::io::{self, SeekFrom};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use futures::stream;
+use futures::channel::mpsc;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, RequestBuilder};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio_util::io::ReaderStream;
 
-const READ_CHUNK_BYTES: u64 = 256 << 10;
+pub(super) const READ_CHUNK_BYTES: usize = 256 << 10;
 
 /// An HTTP request body that can be sent again when the request is retried.
-#[derive(Debug, Clone)]
 pub(super) struct RequestBody {
     content: Content,
+    /// The content as oci-client sends it, which can be read only once.
+    first_attempt: Mutex<Option<mpsc::Receiver<io::Result<Bytes>>>>,
     /// Bytes sent so far.
     sent: Arc<AtomicU64>,
 }
 
-#[derive(Debug, Clone)]
 enum Content {
     Memory(Bytes),
     File { path: PathBuf, start: u64, length: u64 },
@@ -30,69 +35,68 @@ enum Content {
 
 impl RequestBody {
     pub(super) fn bytes(bytes: impl Into<Bytes>) -> RequestBody {
-        RequestBody { content: Content::Memory(bytes.into()), sent: Arc::default() }
+        RequestBody { content: Content::Memory(bytes.into()), first_attempt: Mutex::default(), sent: Arc::default() }
     }
 
-    /// A body that sends `range_length` bytes of a file from offset `start_offset`. The `bytes_sent` counter begins at `start_offset`, so it
-    /// tracks how much of the whole file has been sent.
-    pub(super) fn from_file_range(
-        path: PathBuf,
-        start_offset: u64,
-        range_length: u64,
-        bytes_sent: Arc<AtomicU64>,
-    ) -> RequestBody {
-        RequestBody { content: Content::File { path, start: start_offset, length: range_length }, sent: bytes_sent }
+    /// A body that sends `length` bytes of a file from offset `start`. The counter `sent` tracks how much of the whole file has been sent.
+    pub(super) fn from_file_range(path: PathBuf, start: u64, length: u64, sent: Arc<AtomicU64>) -> RequestBody {
+        RequestBody { content: Content::File { path, start, length }, first_attempt: Mutex::default(), sent }
     }
 
     pub(super) fn bytes_sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
+    /// Runs `request`, whose first attempt takes the file range from `incoming`.
+    pub(super) async fn feed_first_attempt<T>(&self, incoming: Incoming, request: impl Future<Output = T>) -> T {
+        let (sender, receiver) = mpsc::channel(0);
+        *self.first_attempt.lock().unwrap_or_else(PoisonError::into_inner) = Some(receiver);
+        let mut chunks = incoming.into_data_stream().map_err(io::Error::other).fuse();
+        let feed = async {
+            chunks.by_ref().map(Ok).forward(sender).await.ok();
+            // If the attempt ended early, discard the rest. The sender's connection would otherwise time out or be reset.
+            chunks.by_ref().count().await;
+            std::future::pending().await
+        };
+        let outcome = tokio::select! {
+            outcome = request => outcome,
+            never = feed => never,
+        };
+        chunks.count().await;
+        outcome
+    }
+
     pub(super) fn attach_to_request(&self, request: RequestBuilder) -> RequestBuilder {
         match &self.content {
             Content::Memory(bytes) => request.body(bytes.clone()),
-            Content::File { path, start: start_offset, length } => {
-                self.sent.store(*start_offset, Ordering::Relaxed);
-                let reader = FileRangeReader {
-                    path: path.clone(),
-                    file: None,
-                    at: *start_offset,
-                    remaining: *length,
-                    sent: Arc::clone(&self.sent),
+            Content::File { path, start, length } => {
+                let chunks = match self.first_attempt.lock().unwrap_or_else(PoisonError::into_inner).take() {
+                    Some(chunks) => chunks.boxed(),
+                    None => read_file_range(path.clone(), *start, *length, READ_CHUNK_BYTES),
                 };
-                let chunks = stream::try_unfold(reader, FileRangeReader::read_next_chunk);
+                let (sent, mut offset) = (Arc::clone(&self.sent), *start);
+                let chunks = chunks.inspect_ok(move |chunk| {
+                    offset += chunk.len() as u64;
+                    sent.store(offset, Ordering::Relaxed);
+                });
                 request.header(CONTENT_LENGTH, *length).body(Body::wrap_stream(chunks))
             }
         }
     }
 }
 
-struct FileRangeReader {
+/// Reads a part of a file in pieces of `piece_bytes`.
+pub(super) fn read_file_range(
     path: PathBuf,
-    file: Option<File>,
-    at: u64,
-    remaining: u64,
-    sent: Arc<AtomicU64>,
-}
-
-impl FileRangeReader {
-    async fn read_next_chunk(mut self) -> std::io::Result<Option<(Bytes, FileRangeReader)>> {
-        if self.remaining == 0 {
-            return Ok(None);
-        }
-        let mut file = match self.file.take() {
-            Some(file) => file,
-            None => {
-                let mut file = File::open(&self.path).await?;
-                file.seek(SeekFrom::Start(self.at)).await?;
-                file
-            }
-        };
-        let mut chunk = vec![0; self.remaining.min(READ_CHUNK_BYTES) as usize];
-        file.read_exact(&mut chunk).await?;
-        self.file = Some(file);
-        self.remaining -= chunk.len() as u64;
-        self.sent.fetch_add(chunk.len() as u64, Ordering::Relaxed);
-        Ok(Some((chunk.into(), self)))
-    }
+    start: u64,
+    length: u64,
+    piece_bytes: usize,
+) -> BoxStream<'static, io::Result<Bytes>> {
+    let open = async move {
+        let mut file = File::open(path).await?;
+        file.set_max_buf_size(piece_bytes);
+        file.seek(SeekFrom::Start(start)).await?;
+        io::Result::Ok(ReaderStream::with_capacity(file.take(length), piece_bytes))
+    };
+    open.try_flatten_stream().boxed()
 }

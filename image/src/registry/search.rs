@@ -1,7 +1,5 @@
 //! Repository search, the only remaining part of Docker's v1 registry API.
 
-use reqwest::Method;
-use reqwest::header::HeaderMap;
 use serde::Deserialize;
 
 use super::{RegistryError, Repository, Transport};
@@ -41,8 +39,7 @@ impl Repository {
             });
             format!("../v1/search?{}", url.as_ref().and_then(reqwest::Url::query).unwrap_or_default())
         };
-        let (transport, response) =
-            self.request_with_failover(Method::GET, build_path, &HeaderMap::new(), None).await?;
+        let (transport, response) = self.get_with_failover(build_path, None).await?;
         let body = transport.read_body(response, "search result", RESULTS_BYTES_MAX).await?;
         let parse_error =
             |error: serde_json::Error| RegistryError::Broken { host: transport.host(), reason: error.to_string() };

@@ -11,6 +11,8 @@ mod authentication;
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Method, Response, Url};
 use rustls::ClientConfig;
@@ -64,7 +66,7 @@ struct Clients {
 
 /// A request URL and the addresses its host name may resolve to.
 #[derive(Debug, Clone)]
-pub(crate) struct ScopedUrl {
+pub(super) struct ScopedUrl {
     pub(super) url: Url,
     reach: AddressScope,
 }
@@ -94,9 +96,11 @@ pub(super) struct ErrorResponse {
     request: String,
 }
 
-/// Measures the throughput of a response body, counting only the time spent waiting for it.
-#[derive(Debug, Default)]
-pub(crate) struct Throughput {
+/// Reads a response body and measures its throughput, counting only the time spent waiting for it.
+struct BodyReader {
+    response: Response,
+    host: String,
+    stall_timeout: Duration,
     waited: Duration,
     bytes: u64,
 }
@@ -170,14 +174,9 @@ impl Transport {
         Url::parse(&text).map_err(invalid_url_error)
     }
 
-    /// Retries a request until the registry accepts or rejects it, or no attempts remain.
-    pub(super) async fn request_api_path(
-        &self,
-        method: Method,
-        path: &str,
-        headers: &HeaderMap,
-    ) -> Result<RequestOutcome, RegistryError> {
-        self.request_with_retries(method, &self.api_url(path)?, headers, None).await
+    /// GETs a path below `/v2/`, with retries.
+    pub(super) async fn get_api_path(&self, path: &str) -> Result<RequestOutcome, RegistryError> {
+        self.request_with_retries(Method::GET, &self.api_url(path)?, &HeaderMap::new(), None).await
     }
 
     /// GETs a URL of this endpoint that is outside the registry API.
@@ -188,7 +187,7 @@ impl Transport {
         }
     }
 
-    /// Like [`Transport::request_api_path`], but takes a body and a full URL of this endpoint.
+    /// Retries a request until the registry accepts or rejects it, or no attempts remain.
     pub(super) async fn request_with_retries(
         &self,
         method: Method,
@@ -453,33 +452,17 @@ impl Transport {
         RegistryError::Timeout { host: self.host(), waiting: request_phase, seconds: time_limit.as_secs_f64() }
     }
 
-    /// The next chunk of a body; `None` at its end. A body below the minimum rate times out like a stalled one.
-    pub(crate) async fn next_body_chunk(
-        &self,
-        response: &mut Response,
-        throughput: &mut Throughput,
-    ) -> Result<Option<bytes::Bytes>, RegistryError> {
-        let (stall_timeout, started_at) = (self.timeouts.stall, Instant::now());
-        let chunk = match timeout(stall_timeout, response.chunk()).await {
-            Ok(Ok(chunk)) => chunk,
-            Ok(Err(error)) => return Err(RegistryError::from_http_client_error(&self.endpoint.host, &error)),
-            Err(_) => return Err(self.timeout_error("the next bytes", stall_timeout)),
-        };
-        throughput.waited += started_at.elapsed();
-        throughput.bytes += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-        if chunk.is_some()
-            && throughput.waited > stall_timeout
-            && throughput.bytes < throughput.waited.as_secs() * BYTES_PER_SECOND_MIN
-        {
-            return Err(self.timeout_error("a transfer below the minimum speed", stall_timeout));
-        }
-        Ok(chunk)
+    /// The chunks of a body, up to the first error. A body below the minimum rate times out like a stalled one.
+    pub(crate) fn body_chunks(&self, response: Response) -> BoxStream<'static, Result<Bytes, RegistryError>> {
+        let (host, stall_timeout) = (self.host(), self.timeouts.stall);
+        let reader = BodyReader { response, host, stall_timeout, waited: Duration::ZERO, bytes: 0 };
+        stream::try_unfold(reader, BodyReader::next_chunk).boxed()
     }
 
     /// Reads a whole body of at most `bytes_max` bytes.
     pub(super) async fn read_body(
         &self,
-        mut response: Response,
+        response: Response,
         description: &'static str,
         bytes_max: usize,
     ) -> Result<Vec<u8>, RegistryError> {
@@ -488,8 +471,8 @@ impl Transport {
         if response.content_length().is_some_and(|length| length > bytes_max as u64) {
             return Err(too_large());
         }
-        let (mut body, mut throughput) = (Vec::new(), Throughput::default());
-        while let Some(chunk) = self.next_body_chunk(&mut response, &mut throughput).await? {
+        let (mut body, mut chunks) = (Vec::new(), self.body_chunks(response));
+        while let Some(chunk) = chunks.try_next().await? {
             if body.len() + chunk.len() > bytes_max {
                 return Err(too_large());
             }
@@ -515,6 +498,25 @@ impl Transport {
             ),
         };
         ErrorResponse { status: status.as_u16(), code, detail, request }
+    }
+}
+
+impl BodyReader {
+    async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, RegistryError> {
+        let (seconds, started_at) = (self.stall_timeout.as_secs_f64(), Instant::now());
+        let timeout_error = |waiting| RegistryError::Timeout { host: self.host.clone(), waiting, seconds };
+        let chunk = match timeout(self.stall_timeout, self.response.chunk()).await {
+            Ok(Ok(Some(chunk))) => chunk,
+            Ok(Ok(None)) => return Ok(None),
+            Ok(Err(error)) => return Err(RegistryError::from_http_client_error(&self.host, &error)),
+            Err(_) => return Err(timeout_error("the next bytes")),
+        };
+        self.waited += started_at.elapsed();
+        self.bytes += chunk.len() as u64;
+        if self.waited > self.stall_timeout && self.bytes < self.waited.as_secs() * BYTES_PER_SECOND_MIN {
+            return Err(timeout_error("a transfer below the minimum speed"));
+        }
+        Ok(Some((chunk, self)))
     }
 }
 

@@ -6,19 +6,22 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
-use reqwest::Method;
-use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderValue, LINK};
+use futures::{FutureExt, TryStreamExt};
+use oci_client::Reference;
+use reqwest::header::{HeaderValue, LINK};
 use serde::Deserialize;
 
-use super::outgoing::RequestBody;
-use super::transport::{ErrorResponse, RequestOutcome, ScopedUrl, Transport};
-use super::{DIGEST_HEADER, RegistryError, Repository, Target, blob_path};
+use super::call::{Call, LoopbackClient, UploadMode};
+use super::outgoing::{READ_CHUNK_BYTES, read_file_range};
+use super::relay::{Relay, Subject};
+use super::{RegistryError, Repository, Target, Transport};
 use crate::digest::Digest;
 use crate::manifest::Descriptor;
 
-/// The chunk size of a chunked upload, in bytes.
-const UPLOAD_CHUNK_BYTES: u64 = 32 << 20;
+/// The chunk size of a chunked upload, in bytes: the largest that oci-client sends.
+const UPLOAD_CHUNK_BYTES: usize = 4 << 20;
 /// Maximum total size of all pages of a tag list, in bytes.
 const TAGS_BYTES_MAX: usize = 8 << 20;
 const TAG_PAGES_MAX: usize = 1000;
@@ -27,14 +30,6 @@ const TAG_PAGES_MAX: usize = 1000;
 pub(crate) struct PushTarget<'a> {
     repository: &'a Repository,
     transport: &'a Transport,
-}
-
-/// The result of starting an upload.
-pub(crate) enum Upload {
-    /// The blob was mounted from another repository of the registry.
-    Mounted,
-    /// The blob must be uploaded to this URL.
-    At(ScopedUrl),
 }
 
 #[derive(Deserialize)]
@@ -53,11 +48,8 @@ impl Repository {
 
     /// Determines the URL scheme on which the registry responds.
     pub(crate) async fn connect_for_push(&self) -> Result<PushTarget<'_>, RegistryError> {
-        match self.request_with_failover(Method::GET, |_| String::new(), &HeaderMap::new(), None).await {
-            Ok((transport, _)) => Ok(PushTarget { repository: self, transport }),
-            Err(RegistryError::Denied { name, detail }) => Err(RegistryError::PushDenied { name, detail }),
-            Err(error) => Err(error),
-        }
+        let (transport, _) = self.get_with_failover(|_| String::new(), None).await.map_err(to_push_error)?;
+        Ok(PushTarget { repository: self, transport })
     }
 
     /// All tags, in the registry's order.
@@ -68,9 +60,7 @@ impl Repository {
             let build_page_path = |transport: &Transport| {
                 path.clone().unwrap_or_else(|| format!("{}/tags/list", transport.endpoint.repository))
             };
-            let (transport, response) = self
-                .request_with_failover(Method::GET, build_page_path, &HeaderMap::new(), Some(Target::Tag("latest")))
-                .await?;
+            let (transport, response) = self.get_with_failover(build_page_path, Some(Target::Tag("latest"))).await?;
             let next_page = response.headers().get(LINK).and_then(|value| parse_next_page_link(value.to_str().ok()?));
             let description = "list of tags";
             let body = transport.read_body(response, description, TAGS_BYTES_MAX).await?;
@@ -103,82 +93,49 @@ fn parse_next_page_link(link: &str) -> Option<String> {
 
 impl PushTarget<'_> {
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
-        let path = blob_path(self.transport, digest);
-        match self.transport.request_api_path(Method::HEAD, &path, &HeaderMap::new()).await? {
-            RequestOutcome::Good(_) => Ok(true),
-            RequestOutcome::Refused(error_response) if error_response.status == 404 => Ok(false),
-            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
-        }
+        let call = Call::new(self.repository, self.transport, Subject::Blob).await?;
+        call.run(call.client.blob_exists(&call.image, &digest.to_string())).await.map_err(to_push_error)
     }
 
-    /// Starts an upload. The registry may ignore the request for a cross-repository mount.
-    pub(crate) async fn start_upload(&self, mount: Option<(&Digest, &str)>) -> Result<Upload, RegistryError> {
-        let mut url = self.transport.api_url(&format!("{}/blobs/uploads/", self.transport.endpoint.repository))?;
-        if let Some((digest, source_repository)) = mount {
-            url.query_pairs_mut().append_pair("mount", &digest.to_string()).append_pair("from", source_repository);
-        }
-        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
-        match self.transport.request_with_retries(Method::POST, &url, &headers, None).await? {
-            RequestOutcome::Good(response) if mount.is_some() && response.status() == 201 => Ok(Upload::Mounted),
-            RequestOutcome::Good(response) => Ok(Upload::At(self.transport.location_header_url(&response)?)),
-            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
-        }
+    /// Mounts a blob from another repository of the registry. Fails if the registry ignores the request.
+    pub(crate) async fn mount_blob(&self, digest: &Digest, source_repository: &str) -> Result<(), RegistryError> {
+        let call = Call::new(self.repository, self.transport, Subject::Blob).await?;
+        let source = Reference::with_digest(self.transport.host(), source_repository.to_owned(), digest.to_string());
+        call.run(call.client.mount_blob(&call.image, &source, &digest.to_string())).await
     }
 
-    /// Uploads a file to the URL of a started upload; `bytes_sent` tracks the bytes sent.
+    /// Uploads a file, and starts again after a transient failure. `on_retry` gets the delay before that.
     pub(crate) async fn upload_blob(
         &self,
-        upload_url: ScopedUrl,
         blob: &Descriptor,
         file: &Path,
         bytes_sent: &Arc<AtomicU64>,
+        on_retry: impl Fn(Duration),
     ) -> Result<(), RegistryError> {
-        let body = RequestBody::from_file_range(file.to_owned(), 0, blob.size, Arc::clone(bytes_sent));
-        let headers = HeaderMap::from_iter([octet_stream_header()]);
-        match self
-            .transport
-            .request_without_retries(Method::PUT, &completion_url(&upload_url, &blob.digest), &headers, Some(&body))
-            .await?
-        {
-            RequestOutcome::Good(_) => Ok(()),
-            RequestOutcome::Refused(error_response)
-                if error_response.status == 413 && blob.size > UPLOAD_CHUNK_BYTES =>
-            {
-                self.upload_chunked(blob, file, bytes_sent).await
+        let (timeouts, digest) = (&self.transport.timeouts, blob.digest.to_string());
+        let (mut attempt, mut mode, mut piece_bytes) = (1, UploadMode::Monolithic, READ_CHUNK_BYTES);
+        loop {
+            let client = LoopbackClient::new(&self.transport.host(), timeouts, mode)?;
+            let relay = Relay::new(self.repository, self.transport, Subject::Upload { file, bytes_sent });
+            let call = Call::with_client(&client, relay).await?;
+            let content = read_file_range(file.to_owned(), 0, blob.size, piece_bytes).err_into();
+            match call.run(call.client.push_blob_stream(&call.image, content, &digest, Some(blob.size)).boxed()).await {
+                Ok(_) => return Ok(()),
+                Err(RegistryError::Status { status: 413, .. }) if mode == UploadMode::Monolithic => {
+                    (mode, piece_bytes) = (UploadMode::Chunked, UPLOAD_CHUNK_BYTES);
+                }
+                // The transport has already retried the request that starts an upload.
+                Err(error)
+                    if error.is_retryable() && call.relay.has_started_upload() && attempt < timeouts.attempts =>
+                {
+                    let delay = timeouts.backoff_delay(attempt);
+                    tracing::debug!(%error, blob = %blob.digest, wait = ?delay, "retrying the blob upload");
+                    on_retry(delay);
+                    tokio::time::sleep(delay).await;
+                    attempt += 1;
+                }
+                Err(error) => return Err(to_push_error(error)),
             }
-            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
-        }
-    }
-
-    async fn upload_chunked(
-        &self,
-        blob: &Descriptor,
-        file: &Path,
-        bytes_sent: &Arc<AtomicU64>,
-    ) -> Result<(), RegistryError> {
-        let Upload::At(mut upload_url) = self.start_upload(None).await? else { return Ok(()) };
-        let mut chunk_offset = 0;
-        while chunk_offset < blob.size {
-            let length = UPLOAD_CHUNK_BYTES.min(blob.size - chunk_offset);
-            let body = RequestBody::from_file_range(file.to_owned(), chunk_offset, length, Arc::clone(bytes_sent));
-            let mut headers = HeaderMap::from_iter([octet_stream_header()]);
-            if let Ok(range) = HeaderValue::from_str(&format!("{chunk_offset}-{}", chunk_offset + length - 1)) {
-                headers.insert(CONTENT_RANGE, range);
-            }
-            match self.transport.request_without_retries(Method::PATCH, &upload_url, &headers, Some(&body)).await? {
-                RequestOutcome::Good(response) => upload_url = self.transport.location_header_url(&response)?,
-                RequestOutcome::Refused(error_response) => return Err(self.map_push_error(error_response)),
-            }
-            chunk_offset += length;
-        }
-        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, HeaderValue::from_static("0"))]);
-        match self
-            .transport
-            .request_without_retries(Method::PUT, &completion_url(&upload_url, &blob.digest), &headers, None)
-            .await?
-        {
-            RequestOutcome::Good(_) => Ok(()),
-            RequestOutcome::Refused(error_response) => Err(self.map_push_error(error_response)),
         }
     }
 
@@ -190,39 +147,26 @@ impl PushTarget<'_> {
         digest: &Digest,
         bytes: &[u8],
     ) -> Result<(), RegistryError> {
-        let url = self.transport.api_url(&format!("{}/manifests/{image_tag}", self.transport.endpoint.repository))?;
-        let media_type = HeaderValue::from_str(media_type).ok().map(|value| (CONTENT_TYPE, value));
-        let body = RequestBody::bytes(bytes.to_vec());
-        let headers = HeaderMap::from_iter(media_type);
-        let response = match self.transport.request_with_retries(Method::PUT, &url, &headers, Some(&body)).await? {
-            RequestOutcome::Good(response) => response,
-            RequestOutcome::Refused(error_response) => return Err(self.map_push_error(error_response)),
+        let host = self.transport.host();
+        let Ok(media_type) = HeaderValue::from_str(media_type) else {
+            return Err(RegistryError::Client { host, reason: format!("{media_type:?} is not a valid media type") });
         };
-        let header_digest = response.headers().get(DIGEST_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        match header_digest {
-            Some(actual_digest) if actual_digest != *digest => {
-                let (host, description) = (self.transport.host(), "manifest");
-                Err(RegistryError::WrongDigest { host, what: description, expected: *digest, actual: actual_digest })
+        let call = Call::new(self.repository, self.transport, Subject::Manifest(Target::Tag(image_tag))).await?;
+        call.run(call.client.push_manifest_raw(&call.image, bytes.to_vec(), media_type))
+            .await
+            .map_err(to_push_error)?;
+        match call.relay.response_head().digest {
+            Some(actual) if actual != *digest => {
+                Err(RegistryError::WrongDigest { host, what: "manifest", expected: *digest, actual })
             }
             _ => Ok(()),
         }
     }
+}
 
-    fn map_push_error(&self, error_response: ErrorResponse) -> RegistryError {
-        match self.repository.map_error_response(self.transport, error_response, None) {
-            RegistryError::Denied { name, detail } => RegistryError::PushDenied { name, detail },
-            other_error => other_error,
-        }
+fn to_push_error(error: RegistryError) -> RegistryError {
+    match error {
+        RegistryError::Denied { name, detail } => RegistryError::PushDenied { name, detail },
+        other_error => other_error,
     }
-}
-
-fn octet_stream_header() -> (reqwest::header::HeaderName, HeaderValue) {
-    (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"))
-}
-
-/// The upload URL with the `digest` parameter that completes the upload.
-fn completion_url(upload_url: &ScopedUrl, digest: &Digest) -> ScopedUrl {
-    let mut scoped_url = upload_url.clone();
-    scoped_url.url.query_pairs_mut().append_pair("digest", &digest.to_string());
-    scoped_url
 }

@@ -1,10 +1,11 @@
-//! Why skep does not use oci-client's `Client`: requirements from the other tests that it fails. If one of these tests fails after an
-//! upgrade, the crate has gained that feature, and the operation should move to it.
+//! Pulls and pushes come from oci-client's `Client`. The other tests show why its requests pass through skep's transport: if one of them
+//! fails after an upgrade, the crate has gained that feature.
 
 use axum::http::StatusCode;
 use oci_client::client::{ClientConfig, ClientProtocol};
 use oci_client::secrets::RegistryAuth::Anonymous;
 use oci_client::{Client, Reference};
+use skep_image::{NoProgress, pull, push};
 
 use crate::support::*;
 
@@ -12,6 +13,28 @@ fn client(registry: &Registry) -> (Client, Reference) {
     skep_image::install_crypto_provider();
     let config = ClientConfig { protocol: ClientProtocol::Http, ..ClientConfig::default() };
     (config.try_into().unwrap(), format!("{}/app:latest", registry.address).parse().unwrap())
+}
+
+/// skep only prefixes the `User-Agent` that arrives from the crate.
+#[tokio::test]
+async fn all_manifest_and_blob_requests_come_from_oci_client() {
+    let (from, to, store) = (Registry::start().await, Registry::start().await, store());
+    from.image(&[layer("a", b"a")], &["latest"]);
+    for _ in 0..2 {
+        pull(&store.store, &from.reference("app"), &options(), &NoProgress).await.unwrap();
+    }
+    store.store.tag(&from.reference("app").familiar_reference(), &to.reference("app")).unwrap();
+    push(&store.store, &to.reference("app"), &options(), &NoProgress).await.unwrap();
+    let user_agent = format!("skep/{} {}", env!("CARGO_PKG_VERSION"), ClientConfig::default().user_agent);
+    let mut kinds = std::collections::BTreeSet::new();
+    for request in from.seen().into_iter().chain(to.seen()).filter(|request| request.path != "/v2/") {
+        assert_eq!(request.user_agent.as_ref(), Some(&user_agent), "{request:?}");
+        assert_eq!((&request.authorization, &request.range), (&None, &None), "{request:?}");
+        kinds.insert(format!("{} {}", request.method, request.path.split('/').nth(3).unwrap()));
+    }
+    let expected =
+        ["GET blobs", "GET manifests", "HEAD blobs", "HEAD manifests", "POST blobs", "PUT blobs", "PUT manifests"];
+    assert_eq!(Vec::from_iter(kinds), expected);
 }
 
 /// Compare `faults::pull_limits_manifest_and_config_size`.

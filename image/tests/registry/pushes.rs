@@ -148,7 +148,7 @@ async fn failed_blob_upload_is_restarted() {
 
 #[tokio::test]
 async fn push_falls_back_to_chunked_upload_when_payload_is_too_large() {
-    const BODY_BYTES_MAX: usize = 33 << 20;
+    const BODY_BYTES_MAX: usize = 4 << 20;
     let registry = Registry::start().await;
     let large = layer("a", &noise(70 << 20, 5));
     let digest = registry.image(std::slice::from_ref(&large), &["latest"]);
@@ -159,8 +159,54 @@ async fn push_falls_back_to_chunked_upload_when_payload_is_too_large() {
     store.store.tag(&registry.reference("app").familiar_reference(), &target.reference("app")).unwrap();
     let pushed = push(&store.store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
     assert_eq!(pushed.digest, digest);
-    assert_eq!(target.seen().iter().filter(|request| request.method == "PATCH").count(), 3);
+    assert_eq!(
+        target.seen().iter().filter(|request| request.method == "PATCH").count(),
+        large.1.len().div_ceil(BODY_BYTES_MAX)
+    );
     pull(&crate::support::store().store, &target.reference("app"), &options(), &NoProgress).await.unwrap();
+}
+
+#[tokio::test]
+async fn upload_body_is_sent_again_after_challenge_and_redirect() {
+    let (registry, store) = (Registry::start().await, store());
+    let name = registry.reference("made");
+    made_here(&store, &name, &noise(3 << 20, 1));
+    registry.fault(|request, _| match (request.method.as_str(), &request.authorization) {
+        ("PUT", None) => Some(challenge("Basic realm=x")),
+        ("PUT", _) if !request.path.starts_with("/moved") => {
+            Some(redirect(&format!("/moved{}?{}", request.path, request.query)))
+        }
+        _ => None,
+    });
+    let authenticated = PullOptions { credentials: Some(Credentials::basic("user", "pw")), ..options() };
+    push(&store.store, &name, &authenticated, &NoProgress).await.unwrap();
+    assert_eq!(registry.uploads(), 2);
+    pull(&crate::support::store().store, &name, &options(), &NoProgress).await.unwrap();
+}
+
+#[tokio::test]
+async fn push_accepts_any_success_status_and_obeys_retry_after() {
+    let (registry, store) = (Registry::start().await, store());
+    let name = registry.reference("made");
+    made_here(&store, &name, b"x");
+    let respond =
+        |status: u16, name, value| Response::builder().status(status).header(name, value).body("".into()).ok();
+    registry.fault(move |request, _| match request.method.as_str() {
+        "POST" => respond(200, header::LOCATION, "relative?state=x"),
+        "PUT" => Some(text(StatusCode::NO_CONTENT, "")),
+        _ => None,
+    });
+    push(&store.store, &name, &options(), &NoProgress).await.unwrap();
+    let is_upload =
+        |request: &Seen| request.path.ends_with("/uploads/relative") && request.query.starts_with("state=x&digest=");
+    assert_eq!(registry.seen().into_iter().filter(is_upload).count(), 2);
+
+    registry.forget_seen();
+    registry.fault(move |request, _| respond(429, header::RETRY_AFTER, "3600").filter(|_| request.method == "POST"));
+    let serial = PullOptions { parallel_layers: 1, ..options() };
+    let error = push(&store.store, &name, &serial, &NoProgress).await.unwrap_err();
+    assert!(chain(&error).contains("try again in 3600 s"), "{error}");
+    assert_eq!(registry.uploads(), 1);
 }
 
 #[tokio::test]

@@ -31,6 +31,7 @@ pub(crate) struct Seen {
     pub authorization: Option<String>,
     pub range: Option<String>,
     pub content_type: Option<String>,
+    pub user_agent: Option<String>,
     pub body: Bytes,
 }
 
@@ -181,6 +182,7 @@ async fn handle(State(shared): State<Arc<Shared>>, request: Request) -> Response
         authorization: header(header::AUTHORIZATION),
         range: header(header::RANGE),
         content_type: header(header::CONTENT_TYPE),
+        user_agent: header(header::USER_AGENT),
         body: axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default(),
     };
     shared.requests.lock().unwrap().push(recorded.clone());

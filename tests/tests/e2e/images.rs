@@ -235,6 +235,46 @@ fn pull_honours_proxy_environment_variables() {
 }
 
 #[test]
+fn proxy_variables_do_not_divert_the_loopback_connection_of_oci_client() {
+    let lab = Lab::new(1).unwrap();
+    let proxy = rogue(&lab, 5008, Fault::None);
+    let mut pull = lab.node(1).command(&["pull", "busybox"]);
+    for name in ["HTTP_PROXY", "http_proxy", "HTTPS_PROXY", "ALL_PROXY"] {
+        pull.env(name, format!("http://{}:5008", lab.gateway()));
+    }
+    program::run(pull.env("NO_PROXY", lab.gateway().to_string())).unwrap().ok();
+    assert_eq!(proxy.requests(), Vec::<String>::new());
+}
+
+#[test]
+fn pull_and_push_work_on_a_host_without_ca_certificates() {
+    let lab = Lab::new(1).unwrap();
+    let copy = format!("{}:5000/copy", lab.gateway());
+    let hide =
+        r#"for at in /etc/ssl /etc/pki; do [ ! -d $at ] || /bin/busybox mount -t tmpfs none $at; done; exec "$@""#;
+    for arguments in [&["pull", "busybox"][..], &["tag", "busybox", &copy], &["push", &copy]] {
+        let mut unshare = std::process::Command::new("/usr/bin/unshare");
+        unshare.args(["--mount", "/bin/sh", "-ec", hide, "sh"]);
+        program::run(&mut lab.node(1).command_by(unshare, arguments)).unwrap().ok();
+    }
+}
+
+#[test]
+fn pull_names_the_remedy_when_loopback_is_down_or_filtered() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let remedy = ["127.0.0.1", "the interface lo is up", "firewall"];
+    node.namespace.ip(&["link set lo down"]).unwrap();
+    node.skep(&["pull", "busybox"]).fails_saying(1, &remedy);
+    node.namespace.ip(&["link set lo up"]).unwrap();
+    let filter = "table ip strict { chain input { type filter hook input priority 0; iif lo drop; }; }";
+    node.namespace.tool(&["nft", filter]).unwrap();
+    node.skep(&["pull", "busybox"]).fails_saying(1, &remedy);
+    node.namespace.tool(&["nft", "delete table ip strict"]).unwrap();
+    node.skep(&["pull", "busybox"]).ok();
+}
+
+#[test]
 fn registry_login_works_with_basic_and_bearer_auth() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
