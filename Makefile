@@ -19,8 +19,6 @@ export SKEP_BIN := $(QUICK)/skep
 ifeq ($(origin SKEP_GOLDEN),environment)
 unexport SKEP_GOLDEN
 endif
-# Tests wait more than they compute: for each other's programs, for elections, for the kernel.
-export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 # With RUST_BACKTRACE set, each error value would capture a backtrace, which takes a static binary half a second. Panics keep theirs.
 export RUST_LIB_BACKTRACE ?= 0
 BUILD := $(CARGO) build --locked --release
@@ -30,11 +28,13 @@ LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_
 # adds the features of the dev-dependencies.
 COMPILE := $(LINTED) $(CARGO) build --locked --workspace --profile quick --example lab
 BINARY_UNDER_TEST := $(if $(subst $(QUICK)/skep,,$(SKEP_BIN)),,--bin skep)
+# `--tests` would omit the programs that need a binary or a virtual machine.
+TEST_PROGRAMS := --lib --bin skep --bin skep-client --test '*'
 EVERYTHING := --lib --bins --tests --examples
-RUN_TESTS := $(LINTED) $(CARGO) test --locked --workspace --profile quick
 TOOLS := .ci/with-tools
-CRATE_TESTS := $(RUN_TESTS) --no-fail-fast
-E2E := .ci/require-tests $(RUN_TESTS) --test e2e -- --skip ::in_vm::
+RUN_TESTS := $(LINTED) .ci/test --locked --cargo-profile quick
+HOST_TESTS := $(RUN_TESTS) --workspace $(TEST_PROGRAMS) -E 'not (binary(missing_modules) | binary(e2e) & test(/::(in_vm|extended)::/))'
+E2E := $(RUN_TESTS) --workspace --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
 PARTS := host clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
 SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
@@ -118,17 +118,16 @@ unit: deps ## tests of one crate: make unit CRATE=routes TEST=traefik; of a prog
 	$(if $(CRATE),,$(error name a crate, as in `make unit CRATE=routes`))
 	$(if $(filter e2e missing_modules,$(SUITE)),$(error `make e2e` and `make test-vm` run these tests))
 	$(if $(filter network,$(SUITE)),$(COMPILE) --example apply --example connect)
-	$(TOOLS) .ci/require-tests $(LINTED) $(CARGO) test --locked --profile quick -p skep-cli $(UNIT_TESTS) -- $(TEST)
+	$(TOOLS) $(RUN_TESTS) -p skep-cli $(UNIT_TESTS) -- $(TEST)
 
 e2e: $(if $(EXTENDED),deps-all,deps) ## end-to-end tests with a current binary: make e2e TEST=stacks::; EXTENDED=1 adds those of test-all
 	$(COMPILE) $(BINARY_UNDER_TEST) --test e2e --example container --example embedded --example history
 	$(if $(EXTENDED),SKEP_TEST_ALL=1) $(TOOLS) $(E2E) $(if $(EXTENDED),,--skip ::extended::) $(TEST)
 
 test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and two virtual machines
-	@.ci/timed "tests, of which side by side:" $(TOOLS) .ci/beside \
-		'.ci/timed "- virtual machines" $(VM) smoke labels' \
-		'.ci/timed "- crates" $(CRATE_TESTS)' \
-		'.ci/timed "- end to end" $(E2E) --skip ::extended::'
+	@.ci/timed "crate and end-to-end tests" $(TOOLS) $(HOST_TESTS)
+	@# Not beside the other tests: emulated nodes that lack CPU time miss their heartbeats.
+	@.ci/timed "virtual machines" $(TOOLS) $(VM) smoke labels
 
 test-all: $(addprefix test-all-,$(or $(PART),$(PARTS))) ## all tests, or parts that CONTRIBUTING.md lists: make test-all PART=upgrades
 
@@ -136,7 +135,7 @@ test-all: $(addprefix test-all-,$(or $(PART),$(PARTS))) ## all tests, or parts t
 $(PARTS:%=test-all-%) test-vagrant: export SIGNING_KEY :=
 
 test-all-host: deps-all compiled
-	SKEP_TEST_ALL=1 $(TOOLS) .ci/beside '$(CRATE_TESTS)' '$(E2E) --skip ::extended::'
+	SKEP_TEST_ALL=1 $(TOOLS) $(HOST_TESTS)
 	$(CARGO) check --locked -p skep-compat --features sim
 
 test-all-clients: deps-all compiled
@@ -180,7 +179,8 @@ test-vm: deps compiled ## virtual machines by name, or tests in one: make test-v
 	$(TOOLS) $(VM) $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
 
 fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
-	PROPTEST_CASES=$(or $(CASES),100000) $(RUN_TESTS) --lib -- hostile fuzz_tests no_archive no_bytes tests::properties
+	PROPTEST_CASES=$(or $(CASES),100000) $(LINTED) $(CARGO) test --locked --workspace --profile quick \
+		--lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
 NODE_LINTERS := $(TARGET)/tools/lint/node_modules
 check: ## format, lints of Rust, shell, Python and JavaScript, the dashboard's types, documentation; changes nothing

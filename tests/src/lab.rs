@@ -30,8 +30,10 @@ use crate::sweep::{self, Claim};
 
 const NSENTER: &str = "/usr/bin/nsenter";
 const REGISTRY_PORT: u16 = 5000;
-/// Names a directory of prebuilt registry data with the tutorial's images, for hosts where building them is slow.
+/// Names a directory in which labs share the registry data of the tutorial's images. The first lab that needs it creates it.
 pub const PREPARED: &str = "SKEP_LAB_IMAGES";
+/// Set in the virtual machines.
+pub const IN_VM: &str = "SKEP_LAB_IN_VM";
 /// If set, every second node load-balances with nftables, even if the kernel has IPVS.
 pub const MIXED: &str = "SKEP_LAB_MIXED";
 
@@ -93,10 +95,10 @@ impl Lab {
     /// # Errors
     /// Without root, or when one of Debian's programs is missing.
     pub fn new(count: u8) -> Result<Self> {
-        let prepared = std::env::var_os(PREPARED).map(PathBuf::from);
-        let lab = Self::make(count, prepared.as_deref())?;
-        if prepared.is_none() {
-            lab.registry.stock()?;
+        let lab = Self::without_images(count)?;
+        match std::env::var_os(PREPARED) {
+            Some(cache) => lab.registry.stock_from(Path::new(&cache))?,
+            None => lab.registry.stock()?,
         }
         Ok(lab)
     }
@@ -139,10 +141,6 @@ impl Lab {
     /// # Errors
     /// The same errors as [`Self::new`].
     pub fn without_images(count: u8) -> Result<Self> {
-        Self::make(count, None)
-    }
-
-    fn make(count: u8, prepared: Option<&Path>) -> Result<Self> {
         let binary = skep::binary()?;
         let claim = Claim::take()?;
         let gateway = address(claim.number, 254);
@@ -151,11 +149,6 @@ impl Lab {
         let switch = Namespace::create(&switch_directory, "switch")?;
         switch.ip(&["link set lo up", "link add br0 up type bridge", &format!("address add {gateway}/24 dev br0")])?;
         let storage = claim.directory.join("registry");
-        if let Some(prepared) = prepared {
-            fs::create_dir_all(&storage)?;
-            let data = storage.join("data");
-            program::run(Command::new("cp").arg("-a").arg(prepared).arg(data))?.success()?;
-        }
         let registry = Registry::start(&switch, &storage, SocketAddr::new(IpAddr::V4(gateway), REGISTRY_PORT))?;
         let mut lab = Self { nodes: Vec::new(), registry, switch, claim };
         for number in 1..=count {

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -101,20 +100,26 @@ impl Registry {
         self.namespace.inside(move || push(address, &image))
     }
 
-    /// Fills an empty registry with the tutorial's images. Packing and pushing them takes longer than most tests, so later registries in
-    /// this process get a copy of the first one's files.
+    /// Pushes the tutorial's images.
     pub(crate) fn stock(&self) -> Result<()> {
-        static FILES: Mutex<Option<Vec<u8>>> = Mutex::new(None);
+        tutorial::all()?.iter().try_for_each(|image| self.push(image))
+    }
+
+    /// Fills an empty registry with the tutorial's images. Packing and pushing them takes longer than most tests, so the first
+    /// registry leaves its files in the directory `cache`, and the others copy them.
+    pub(crate) fn stock_from(&self, cache: &Path) -> Result<()> {
+        let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-aT").arg(from).arg(to))?.success().map(drop);
         let data = self.directory.join("data");
-        let mut files = FILES.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(files) = files.as_deref() {
-            return Ok(tar::Archive::new(files).unpack(data)?);
+        let lock = fs::File::create(cache.with_extension("lock"))?;
+        lock.lock()?;
+        if cache.exists() {
+            drop(lock);
+            return copy(cache, &data);
         }
-        tutorial::all()?.iter().try_for_each(|image| self.push(image))?;
-        let mut archive = tar::Builder::new(Vec::new());
-        archive.append_dir_all(".", data)?;
-        *files = Some(archive.into_inner()?);
-        Ok(())
+        self.stock()?;
+        let partial = cache.with_extension("partial");
+        copy(&data, &partial)?;
+        Ok(fs::rename(partial, cache)?)
     }
 
     /// Stops the registry, so that connections to it are refused.

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,10 +43,14 @@ impl Claim {
     pub fn take() -> anyhow::Result<Self> {
         // One directory for the whole host, regardless of TMPDIR, because the numbers also name cgroups.
         let base = PathBuf::from(BASE);
-        fs::create_dir_all(&base)?;
         for number in 1..=200 {
             let path = base.join(format!("{number}.lock"));
-            let Ok(lock) = Flock::lock(File::create(&path)?, FlockArg::LockExclusiveNonblock) else {
+            let file = match fs::create_dir_all(&base).and_then(|()| File::create(&path)) {
+                // The last lab of another process has just removed the directory.
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists) => continue,
+                file => file?,
+            };
+            let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
                 continue;
             };
             // The previous holder unlinks the file before unlocking it, and a lock on an unlinked file excludes no other process.

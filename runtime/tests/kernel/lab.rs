@@ -96,7 +96,7 @@ impl Lab {
             privileged: false,
             writable_cgroups: false,
             resources: Resources::default(),
-            cgroup: CgroupPath { parent: "/rtk-kernel-test".to_owned(), name: id.clone() },
+            cgroup: CgroupPath { parent: format!("/{}", parent_cgroup()), name: id.clone() },
             sysctls: Default::default(),
             id,
         }
@@ -161,7 +161,7 @@ impl Lab {
             .collect();
         let prefix = format!("rtk-{}-", std::process::id());
         for hierarchy in fs::read_dir("/sys/fs/cgroup").unwrap() {
-            let parent = hierarchy.unwrap().path().join("rtk-kernel-test");
+            let parent = hierarchy.unwrap().path().join(parent_cgroup());
             for entry in fs::read_dir(&parent).into_iter().flatten() {
                 let entry = entry.unwrap();
                 if entry.file_name().to_string_lossy().starts_with(&prefix) {
@@ -176,11 +176,15 @@ impl Lab {
     }
 }
 
+/// Each test process has its own, because it removes the cgroup at its end.
+fn parent_cgroup() -> String {
+    format!("rtk-kernel-test-{}", std::process::id())
+}
+
 impl Drop for Lab {
     fn drop(&mut self) {
         for hierarchy in fs::read_dir("/sys/fs/cgroup").unwrap() {
-            // This fails while another test run uses the cgroup.
-            drop(fs::remove_dir(hierarchy.unwrap().path().join("rtk-kernel-test")));
+            drop(fs::remove_dir(hierarchy.unwrap().path().join(parent_cgroup())));
         }
     }
 }

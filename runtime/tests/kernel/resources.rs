@@ -83,7 +83,7 @@ fn pids_limit_applies_to_exec_processes(lab: &Lab) {
 
 fn container_joins_its_cgroup_in_every_hierarchy(lab: &Lab) {
     let running = lab.start(&lab.config(&["sleep", "600"])).up();
-    let name = format!("/rtk-kernel-test/{}", running.config.cgroup.name);
+    let name = format!("{}/{}", running.config.cgroup.parent, running.config.cgroup.name);
     let check = |text: &str| {
         let outside: Vec<&str> = text.lines().filter(|line| !line.ends_with(&name) && *line != "0::/").collect();
         assert!(outside.is_empty(), "{outside:?}");

@@ -16,8 +16,6 @@ mod networks;
 mod probes;
 mod sessions;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use skep_runtime::{Attach, ExecOptions, RemoveOptions, Runtime, StopOptions};
 
 fn main() {
@@ -28,22 +26,15 @@ fn main() {
     if let Some(code) = helper(&arguments) {
         std::process::exit(code);
     }
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-')).cloned().unwrap_or_default();
-    fixture::isolate();
-    let mut failed = 0;
     let all =
         [cases::ALL, devices::ALL, faults::ALL, files::ALL, inits::ALL, networks::ALL, probes::ALL, sessions::ALL]
             .concat();
-    for (name, case) in all.iter().filter(|(name, _)| name.contains(&filter)) {
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let node = fixture::Node::new();
-            case(&node);
-            node.finish();
-        }));
-        println!("test {name} ... {}", if outcome.is_ok() { "ok" } else { "FAILED" });
-        failed += usize::from(outcome.is_err());
-    }
-    std::process::exit(i32::from(failed > 0));
+    skep_test_support::harness::run_selected(&all, |case| {
+        fixture::isolate();
+        let node = fixture::Node::new();
+        case(&node);
+        node.finish();
+    });
 }
 
 /// Commands that need their own process: `start -a`, `attach`, `exec`, and those that tests kill.

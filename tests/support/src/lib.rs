@@ -6,4 +6,5 @@ pub mod docker_fields;
 pub mod formats;
 pub mod fuzz_bytes;
 pub mod fuzz_json;
+pub mod harness;
 pub mod tar_builder;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use skep_tests::program::{self, Finished};
@@ -14,6 +15,14 @@ fn shell(script: &str) -> Finished {
     program::run(command.env_remove("CARGO_TARGET_DIR").env_remove("MAKEFLAGS")).unwrap()
 }
 
+fn sample_crate(source: &str) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let manifest = "[package]\nname = 'sample'\nedition = '2024'\n[lib]\npath = 'lib.rs'\n[workspace]\n";
+    fs::write(directory.path().join("Cargo.toml"), manifest).unwrap();
+    fs::write(directory.path().join("lib.rs"), source).unwrap();
+    directory
+}
+
 #[test]
 fn warnings_fail_the_lint_but_not_the_build() {
     for (source, problem) in [
@@ -21,10 +30,7 @@ fn warnings_fail_the_lint_but_not_the_build() {
         ("#![deny(dead_code)] fn f() {}", Some("is never used")),
         ("/// [`Missing`]\npub fn f() {}", Some("unresolved link")),
     ] {
-        let directory = tempfile::tempdir().unwrap();
-        let manifest = "[package]\nname = 'sample'\nedition = '2024'\n[lib]\npath = 'lib.rs'\n[workspace]\n";
-        fs::write(directory.path().join("Cargo.toml"), manifest).unwrap();
-        fs::write(directory.path().join("lib.rs"), source).unwrap();
+        let directory = sample_crate(source);
         let run = |script| shell(&format!("cd '{}'; {script}", directory.path().display()));
         // The second build compiles nothing, as in `make check` after `make demo`.
         run("unset CARGO_BUILD_TARGET; export RUSTC_WORKSPACE_WRAPPER=$CI_SCRIPTS/rustc; cargo build --offline; \
@@ -46,13 +52,41 @@ fn any_failing_command_makes_the_parallel_ci_script_exit_with_code_1() {
     }
 }
 
+/// Runs `.ci/test` on a crate with this source.
+fn run_sample_tests(source: &str, arguments: &str) -> Finished {
+    let directory = sample_crate(source);
+    fs::create_dir(directory.path().join("target")).unwrap();
+    symlink(skep_tests::skep::target().join("tools"), directory.path().join("target/tools")).unwrap();
+    shell(&format!(
+        "cd '{}'; unset RUSTC_WORKSPACE_WRAPPER ${{!NEXTEST@}}; CARGO_TARGET_DIR=target \"$CI_SCRIPTS/test\" --offline {arguments}",
+        directory.path().display()
+    ))
+}
+
 #[test]
 fn ci_test_filter_matching_no_test_fails() {
-    let program = std::env::current_exe().unwrap();
-    let run = |filter| shell(&format!(".ci/require-tests '{}' {filter}", program.display()));
-    run("gate::any_failing_command").ok();
-    let mistyped = run("gate::mistyped");
-    assert!(mistyped.code == 1 && mistyped.stderr.contains("no test matches"), "{}", mistyped.stderr);
+    let source = "#[test] fn passes() {}";
+    run_sample_tests(source, "passes").ok();
+    run_sample_tests(source, "mistyped").fails_saying(4, &["no tests to run"]);
+}
+
+#[test]
+fn ci_gives_each_test_a_process_and_reports_its_time_even_after_a_failure() {
+    let source = "static ONCE: std::sync::OnceLock<()> = std::sync::OnceLock::new();
+        #[test] fn fails() -> Result<(), ()> { Err(()) }
+        #[test] fn first() { ONCE.set(()).unwrap() }
+        #[test] fn second() { ONCE.set(()).unwrap() }";
+    let run = run_sample_tests(source, "--color never");
+    let timed = regex::Regex::new(r"(?m)^ *\d+\.\d  sample (fails|first|second)$").unwrap();
+    assert_eq!(timed.find_iter(&run.stdout).count(), 3, "{run}");
+    run.fails_saying(100, &["2 passed", "1 failed"]);
+}
+
+/// nextest cannot run doctests, so a crate that enables them needs a `cargo test --doc` in the Makefile.
+#[test]
+fn no_crate_has_doctests_that_the_runner_would_skip() {
+    let query = "[.packages[].targets[] | select(.doctest).name]";
+    assert_eq!(shell(&format!("cargo metadata --offline --no-deps --format-version 1 | jq -c '{query}'")).ok(), "[]");
 }
 
 #[test]

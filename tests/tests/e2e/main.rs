@@ -1,4 +1,4 @@
-//! End-to-end tests of the `skep` binary on the nodes of a lab. They are one program, so that all of them run in parallel.
+//! End-to-end tests of the `skep` binary on the nodes of a lab. They are one program, so that they are linked only once.
 //!
 //! Tests in modules called `extended` run in `make test-all` only; those in modules called `in_vm` only in virtual machines.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

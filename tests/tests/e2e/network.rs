@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use skep_tests::images::tutorial::welcome;
-use skep_tests::lab::{MIXED, PREPARED};
+use skep_tests::lab::{IN_VM, MIXED};
 use skep_tests::pty::Terminal;
 use skep_tests::swarm::{self, container_of, lookup, wait_mesh, wait_running};
 use skep_tests::{Lab, Node, leaks, wait_until};
@@ -534,7 +534,7 @@ fn encrypted_networks_carry_nothing_in_plain_text() {
     };
     ["node1", "node2"].iter().for_each(|node| task(node));
     if !seals(one) {
-        assert!(std::env::var_os(PREPARED).is_none(), "the virtual machine's kernel does IPsec");
+        assert!(std::env::var_os(IN_VM).is_none(), "the virtual machine's kernel does IPsec");
         wait_until(Duration::from_secs(30), "the tasks to say why they are not there", || {
             let output = one.skep(&["service", "ps", "--no-trunc", "node1", "node2"]).stdout;
             (output.matches("kernel lacks IPsec support").count() >= 2).then_some(()).ok_or(output)

@@ -28,7 +28,7 @@ use anyhow::{Context, Result, bail, ensure};
 use machines::{Machine, POWER_CUT, System, TESTS};
 use skep_tests::Lab;
 use skep_tests::images::tutorial::libraries;
-use skep_tests::lab::PREPARED;
+use skep_tests::lab::{IN_VM, PREPARED};
 use skep_tests::program::{bound_to_us, run, tool};
 use skep_tests::skep;
 
@@ -428,7 +428,7 @@ fn init(version: &str) -> String {
 /// Runs the machine's tests, reports, and powers off.
 fn test_script() -> String {
     format!(
-        "export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 RUST_BACKTRACE=0\n\
+        "export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 {IN_VM}=yes RUST_BACKTRACE=0\n\
          [ ! -d /images ] || export {PREPARED}=/images\n\
          result=0\n. /tests/$machine.sh\n\
          echo; echo \"the machine was up for $(cut -d' ' -f1 /proc/uptime) seconds\"\n\
