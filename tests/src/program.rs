@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -28,15 +28,6 @@ pub fn script(path: &Path, text: &str) -> Result<()> {
     path.parent().map(fs::create_dir_all).transpose()?;
     fs::write(path, format!("#!/bin/sh\n{text}\n"))?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
-}
-
-/// Copies an executable by running `cp`. If this process opened it for writing, a child forked by another thread would inherit the
-/// descriptor until its exec, and executing the file would fail meanwhile.
-///
-/// # Errors
-/// When it cannot be read or written.
-pub fn copy(from: &Path, to: &Path) -> Result<()> {
-    run(Command::new("cp").arg("-p").arg(from).arg(to))?.success().map(drop)
 }
 
 /// A process that has exited: its command line, output and exit code.
@@ -331,15 +322,6 @@ pub fn run(command: &mut Command) -> Result<Finished> {
 pub fn tool(argv: &[&str]) -> Result<String> {
     let (program, arguments) = argv.split_first().context("an empty command")?;
     run(Command::new(program).args(arguments))?.success()
-}
-
-/// Makes a listener refuse connections from now on. Closing it is not enough: a child forked by another test shares the socket until its
-/// exec.
-///
-/// # Errors
-/// The descriptor is not a socket.
-pub fn stop_listening(listener: impl AsRawFd) -> nix::Result<()> {
-    nix::sys::socket::shutdown(listener.as_raw_fd(), nix::sys::socket::Shutdown::Both)
 }
 
 #[cfg(test)]

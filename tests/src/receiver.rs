@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::program::stop_listening;
 use crate::{Lab, Node, wait_until};
 
 /// How a path responds.
@@ -150,7 +150,8 @@ impl Receiver {
 
 impl Drop for Receiver {
     fn drop(&mut self) {
-        stop_listening(self.listener.clone()).ok();
+        // This ends the thread that waits in accept(2).
+        nix::sys::socket::shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both).ok();
     }
 }
 

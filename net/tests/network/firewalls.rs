@@ -88,7 +88,7 @@ fn ufw_blocks_host_ports_but_not_container_traffic() {
         assert!(soon_echoes(&early, &host_server));
         for args in ["--force enable", "reload"] {
             run("sh", &["-c", ufw, &ufw_root, args]);
-            host.restore_rules();
+            host.net.restore_rules();
             assert_eq!(common::tcp_request_with_retries(Some(&outside.path), [192_u8, 0, 2, 1], 8080), "web 192.0.2.9");
             assert_eq!(common::tcp_request_with_retries(Some(&web), [192_u8, 0, 2, 9], 80), "far 192.0.2.1");
             assert!(!echoes(&client, &host_server), "{args:?}");
@@ -120,7 +120,7 @@ fn blocking_iptables_legacy_rules_are_reported() {
 #[test]
 fn udp_flow_started_during_firewall_reload_gets_nat_afterwards() {
     let restorers: [fn(&Machine); 3] = [
-        Machine::restore_rules,
+        |host| host.net.restore_rules(),
         |host| drop(host.net.connect(&container(host, 3, "bridge")).unwrap()),
         |host| host.net.disconnect(&common::id(2)).unwrap(),
     ];
@@ -165,7 +165,7 @@ fn deleted_rules_links_and_addresses_are_restored_by_next_command() {
         ] {
             run("sh", &["-c", damage]);
             assert_ne!(host.net.diagnose_and_repair(false).unwrap(), baseline, "{damage}");
-            host.restore_rules();
+            host.net.restore_rules();
             common::tcp_request_with_retries(None, [127_u8, 0, 0, 1], 8080);
             assert_eq!(host.net.diagnose_and_repair(false).unwrap(), baseline, "{damage}");
         }

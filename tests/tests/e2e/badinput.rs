@@ -4,13 +4,13 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 use skep_tests::images::layer::{Layer, LayerBuilder, Packing};
 use skep_tests::images::{Format, Image, tutorial};
 use skep_tests::rogue::{Fault, RogueRegistry};
-use skep_tests::{Lab, Node, program, skep, slow, swarm, wait_until};
+use skep_tests::{Lab, Node, program, skep, swarm, wait_until};
 use tar::EntryType;
 
 #[track_caller]
@@ -110,9 +110,7 @@ fn pull_from_faulty_registry_fails_and_leaves_no_image() {
         let _registry =
             RogueRegistry::start(&lab.switch, address, std::slice::from_ref(&image), fault.clone()).unwrap();
         let reference = format!("{}:{port}/library/busybox", lab.gateway());
-        let started = Instant::now();
-        node.skep(&["pull", &reference]).fails_saying(1, expected);
-        assert!(started.elapsed() < slow(Duration::from_secs(60)), "{fault:?} took {:?}", started.elapsed());
+        node.spawn(&["pull", &reference]).unwrap().finish(Duration::from_secs(60)).unwrap().fails_saying(1, expected);
         assert_eq!(node.skep(&["images", "-q"]).ok(), "", "{fault:?} left an image");
     }
     // A slow registry is not an error.
@@ -237,7 +235,7 @@ fn commands_lacking_root_privileges_fail_with_explanation() {
     let directory = tempfile::tempdir().unwrap();
     // Run a copy: another user may have no access to the build directory.
     let copy = std::env::temp_dir().join(format!("skep-without-root-{}", std::process::id()));
-    program::copy(&binary, &copy).unwrap();
+    fs::copy(&binary, &copy).unwrap();
     let run_unprivileged = |arguments: &[&str]| {
         let mut command = Command::new("setpriv");
         command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(&copy);

@@ -107,7 +107,7 @@ fn docker_volumes_path_maps_to_skep_volumes_unless_used_by_docker() {
 fn stale_docker_socket_is_replaced_with_warning_and_default_mode() {
     let lab = Lab::new(1).unwrap();
     let socket = lab.directory().join("proxy.sock");
-    skep_tests::program::stop_listening(UnixListener::bind(&socket).unwrap()).unwrap();
+    drop(UnixListener::bind(&socket).unwrap());
     let prepare = format!("mount -t tmpfs none /run; chmod 666 {0}; ln -s {0} /run/docker.sock", socket.display());
     let stat = ["run", "--rm", "--network", "none", "-v", "/run/docker.sock:/s", "busybox", "stat", "-c", "%a", "/s"];
     let finished = on_own_host(lab.node(1), &prepare, &stat);

@@ -11,7 +11,6 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_tests::lab::words;
-use skep_tests::program::stop_listening;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, sweep, wait_until};
 
@@ -146,7 +145,7 @@ fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
     };
     next("134", "one");
     next("131", "two");
-    stop_listening(listener).unwrap();
+    drop(listener);
     connection.shutdown(Shutdown::Both).unwrap();
     drop(connection);
     node.skep(&["exec", "speaker", "touch", "/go"]).ok();
@@ -160,7 +159,7 @@ fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
     let mut lines = BufReader::new(&connection).lines();
     assert!(lines.next().unwrap().unwrap().ends_with(" - three"));
     node.skep(&["rm", "-f", "speaker"]).ok();
-    stop_listening(listener).unwrap();
+    drop(listener);
 
     let refused = run(node, "syslog", &[&address], &["--rm"], "true");
     refused.fails_saying(125, &["failed to initialize logging driver: dial tcp 127.0.0.1"]);

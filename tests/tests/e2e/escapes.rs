@@ -103,7 +103,7 @@ fn image_volume_path_with_dot_dot_exposes_no_host_files() {
     fs::write(outside.join("secret"), "secret").unwrap();
     let tree = lab.directory().join("tree");
     fs::create_dir_all(tree.join("bin")).unwrap();
-    program::copy(&busybox_program().unwrap(), &tree.join("bin/busybox")).unwrap();
+    fs::copy(busybox_program().unwrap(), tree.join("bin/busybox")).unwrap();
     let (archive, outside) = (format!("{}.tar", tree.display()), outside.display());
     program::tool(&["tar", "-C", tree.to_str().unwrap(), "-cf", &archive, "."]).unwrap();
     let dot_dots = "/..".repeat(10);

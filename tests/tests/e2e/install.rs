@@ -152,7 +152,7 @@ fn install_warns_of_failed_optional_steps_and_replaces_dead_docker_socket() {
     {
         assert!(output.contains(remedy), "{remedy} is not in:\n{output}");
     }
-    program::stop_listening(docker).unwrap();
+    drop(docker);
     assert!(!system("install").contains("90-skep-bridge.conf"));
     assert_eq!(host.sh("readlink /run/docker.sock").ok(), "/run/skep/docker.sock");
     configure_roots(&host);

@@ -69,7 +69,7 @@ fn embedded_engine_example_runs_api_server_swarm_agent_http_proxy_and_backups() 
     cli("pull -q busybox");
     // The lab recognises an agent by the name of its file.
     let binary = node.home.join("skep-embedded");
-    program::copy(&example("embedded"), &binary).unwrap();
+    fs::copy(example("embedded"), &binary).unwrap();
     let run_example = || {
         let mut command = node.clone().with_binary(binary.clone()).command(&[&node.address.to_string()]);
         command.arg(&node.root).arg(&node.run_root).arg(&node.cgroup_parent).env("PATH", &node.home);

@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use serde_json::{Value, json};
 use skep_tests::images::tutorial::busybox_program;
-use skep_tests::program::{copy, exit_code, shown};
+use skep_tests::program::{exit_code, shown};
 use skep_tests::{Finished, skep, wait_until};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -167,7 +167,7 @@ pub(crate) fn busybox_in(rootfs: &Path) {
     for name in ["bin", "etc", "tmp"] {
         fs::create_dir_all(rootfs.join(name)).unwrap();
     }
-    copy(&busybox_program().unwrap(), &rootfs.join("bin/busybox")).unwrap();
+    fs::copy(busybox_program().unwrap(), rootfs.join("bin/busybox")).unwrap();
     for name in
         ["sh", "cat", "echo", "ls", "sleep", "id", "mount", "hostname", "stat", "readlink", "grep", "tty", "touch"]
     {
@@ -460,7 +460,7 @@ fn oci_seccomp_notify_fd_and_state_are_sent_to_listener_path() {
     assert!(message["state"]["pid"] == state["pid"] && message["pid"] != state["pid"], "{message}");
 
     // Without the agent, a process whose filter even intercepts close(2) cannot exit by itself.
-    skep_tests::program::stop_listening(listener).unwrap();
+    drop(listener);
     let path = bench.path("state/one/state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     record["specification"]["linux"]["seccomp"]["syscalls"][0]["names"] = json!(["close"]);

@@ -51,7 +51,7 @@ impl User {
             chown(directory.join(subdirectory), Some(id), Some(id)).unwrap();
         }
         // Copy the binary: the user may have no access to its directory.
-        program::copy(&skep_tests::skep::binary().unwrap(), &directory.join("skep")).unwrap();
+        fs::copy(skep_tests::skep::binary().unwrap(), directory.join("skep")).unwrap();
         let mut mount_holder = node.namespace.command();
         mount_holder.args(["unshare", "--mount", "--propagation", "slave", "sh", "-c", MACHINE, "sh"]).arg(&directory);
         let mount_holder = mount_holder.stdin(Stdio::null()).spawn().unwrap();

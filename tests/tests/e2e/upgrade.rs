@@ -22,7 +22,7 @@ impl Releases {
         let (under_test, before) = (skep::binary().unwrap(), earlier.binary().unwrap());
         let copy = |from: &Path, name| {
             let path = lab.directory().join(name);
-            skep_tests::program::copy(from, &path).unwrap();
+            fs::copy(from, &path).unwrap();
             path
         };
         Self { before: copy(&before, "skep-before"), after: copy(&under_test, "skep-after") }

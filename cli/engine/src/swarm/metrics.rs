@@ -247,8 +247,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("metrics.sock");
         let address = MetricsAddress::Unix(path.clone());
-        // Bind without listening: another test's forked child could hold a copy of a listening socket until it calls exec.
-        tokio::net::UnixSocket::new_stream().unwrap().bind(&path).unwrap();
+        drop(tokio::net::UnixListener::bind(&path).unwrap());
         let listener = address.bind_listener().await.unwrap();
         assert_eq!(address.bind_listener().await.err().map(|error| error.kind()), Some(ErrorKind::Conflict));
         let mut serving = JoinSet::new();

@@ -188,7 +188,6 @@ fn host_port_is_allocated_to_single_container() {
         );
         assert!(host.net.sandbox(&id(2)).unwrap().is_none());
         assert_eq!(host.namespaces().len(), 1);
-        // `Server` shuts its socket down. A socket that is only closed keeps listening in another test's child process until its exec.
         let listener = Server::start_here(Ipv4Addr::UNSPECIFIED, 8081, "other");
         let failure = host.net.connect(&with_port(3, None, Some(8081))).unwrap_err();
         assert!(failure.to_string().contains("address already in use"), "{failure}");
@@ -506,7 +505,7 @@ fn container_traffic_passes_forward_drop_policy() {
         assert!(!is_reported());
         run("nft", &["flush chain ip filter FORWARD"]);
         assert!(is_reported());
-        host.restore_rules();
+        host.net.restore_rules();
         assert!(!is_reported());
         assert_eq!(run("nft", &["list", "chain", "ip", "filter", "FORWARD"]).matches("skep:").count(), 2);
         host.net.disconnect(&id(1)).unwrap();
@@ -655,12 +654,12 @@ fn restore_rules_reinstalls_flushed_ruleset() {
         run("nft", &["flush ruleset"]);
         assert!(tcp_request(Ipv4Addr::LOCALHOST, 8080).is_err());
         // No rules are installed in a namespace that lacks the containers' bridges.
-        in_namespace(&outside.path, || host.restore_rules()).unwrap();
+        in_namespace(&outside.path, || host.net.restore_rules()).unwrap();
         assert_eq!(inside(&outside.path, "nft", &["list", "tables"]), "");
-        host.restore_rules();
+        host.net.restore_rules();
         assert!(tcp_request(Ipv4Addr::LOCALHOST, 8080).unwrap().starts_with("web "));
         host.net.disconnect(&id(1)).unwrap();
-        host.restore_rules();
+        host.net.restore_rules();
         assert_eq!(run("nft", &["list", "tables"]), "");
     });
 }

@@ -63,15 +63,6 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// `Net::restore_rules` does nothing while the lock is held. A process that another test is spawning holds a copy of it until
-    /// its exec, so wait until that has passed.
-    pub(crate) fn restore_rules(&self) {
-        let lock = std::fs::File::open(self.net.paths().run_root.join("net/.lock")).unwrap();
-        lock.lock().unwrap();
-        lock.unlock().unwrap();
-        self.net.restore_rules();
-    }
-
     pub(crate) fn new() -> Self {
         let directory = tempfile::Builder::new().prefix("skep-net-test-").tempdir().unwrap();
         // Use a separate mount, so that the namespaces bound in it are released with it.
@@ -171,8 +162,7 @@ impl Server {
                     let _ = stream.read(&mut [0; 16]);
                 });
             }
-            // A thread that waits for a client to close holds the namespace, forever if the link is removed first: another test's child
-            // process also holds the client's socket until it calls exec.
+            // A thread that waits for a client to close holds the namespace, forever if the link is removed first.
             for stream in open.iter().filter_map(std::sync::Weak::upgrade) {
                 let _ = stream.shutdown(std::net::Shutdown::Both);
             }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::{
     Machine, Server, id, inside, make_namespace, move_link, on_a_host, run, tcp_request, tcp_request_in,
@@ -643,11 +643,7 @@ fn overlay_setup_failures_are_reported_with_a_reason() {
         assert!(node.run(|net| net.apply_node(&other_port)).unwrap().failures.is_empty());
         assert!(tunnel(node).contains("dstport 4790"), "{}", tunnel(node));
         drop(squatter);
-        // Another test's child process keeps the socket open until its exec.
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while let [failure, ..] = &node.run(|net| net.apply_node(&conflicting)).unwrap().failures[..] {
-            assert!(matches!(failure.error, Error::VxlanPortTaken { .. }) && Instant::now() < deadline, "{failure:?}");
-        }
+        assert!(node.run(|net| net.apply_node(&conflicting)).unwrap().failures.is_empty());
         assert!(tunnel(node).contains("dstport 4789"), "{}", tunnel(node));
         node.run(Net::teardown_node).unwrap();
         assert_eq!(node.tables(), "");

@@ -386,8 +386,7 @@ mod tests {
         drop(lock);
         assert!(FileLock::try_exclusive(&path).unwrap().is_none());
         drop(copy);
-        // This waits, because a child forked by another test holds a copy of the descriptor until it execs.
-        assert!(FileLock::existing_within(&path, Duration::from_secs(60)).unwrap().is_some());
+        assert!(FileLock::try_exclusive(&path).unwrap().is_some());
     }
 
     #[test]

@@ -123,7 +123,7 @@ fn no_request_fails_during_a_proxy_upgrade() {
     let lab = Lab::new(2).unwrap().patient();
     let site = start_site(&lab);
     let copy = lab.directory().join("skep");
-    program::copy(&skep_tests::skep::binary().unwrap(), &copy).unwrap();
+    std::fs::copy(skep_tests::skep::binary().unwrap(), &copy).unwrap();
     let old: Vec<Vec<i32>> = lab.nodes.iter().map(|node| wait_proxies(node, 1)).collect();
     assert_undisturbed(&site, "an upgrade", || {
         for node in lab.nodes.iter().rev() {

@@ -116,7 +116,7 @@ fn proxy_port_in_use_is_reported_and_bound_once_free() {
     site.create("web", "--route web.internal:80");
     wait_warnings(one, |warnings| ["node1", "443", "in use"].iter().all(|word| warnings.contains(word)));
     swarm::wait_running(one, "web", 1);
-    program::stop_listening(occupant).unwrap();
+    drop(occupant);
     site.wait(one, WEB, 200);
     wait_warnings(one, str::is_empty);
 
