@@ -82,10 +82,12 @@ fn ci_gives_each_test_a_process_and_reports_its_time_even_after_a_failure() {
     run.fails_saying(100, &["2 passed", "1 failed"]);
 }
 
-/// nextest cannot run doctests, so a crate that enables them needs a `cargo test --doc` in the Makefile.
+/// Guards `TEST_PROGRAMS` in the Makefile. nextest cannot run doctests, so a crate that enables them needs a `cargo test --doc` there.
 #[test]
-fn no_crate_has_doctests_that_the_runner_would_skip() {
-    let query = "[.packages[].targets[] | select(.doctest).name]";
+fn make_test_selects_every_target_that_has_tests() {
+    let query = r#"[.packages[] | (.name | IN("skep-cluster-api", "skep-compat")) as $excluded | .targets[]
+        | ((.kind[0] | IN("lib", "test")) or (.name | IN("skep", "skep-client"))) as $selected
+        | select(.doctest or (.test and ($excluded or ($selected | not)))).name]"#;
     assert_eq!(shell(&format!("cargo metadata --offline --no-deps --format-version 1 | jq -c '{query}'")).ok(), "[]");
 }
 
