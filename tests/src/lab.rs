@@ -3,13 +3,11 @@
 //! A node is a network and a UTS namespace. It shares the host's mount namespace, so `nsenter --net --uts` is enough to enter it. Each node
 //! has its own directories, cgroups and home.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -113,27 +111,6 @@ impl Lab {
             self.nodes.iter_mut().for_each(|node| node.environment.push(scale.clone()));
         }
         self
-    }
-
-    /// A lab of `count` nodes shared by the tests of this process that run at the same time.
-    ///
-    /// # Panics
-    /// When the lab cannot be created.
-    #[must_use]
-    #[track_caller]
-    pub fn shared(count: u8) -> Arc<Self> {
-        // Weak references, because a static is never dropped and a lab has to be.
-        static SHARED: Mutex<BTreeMap<u8, Weak<Lab>>> = Mutex::new(BTreeMap::new());
-        let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(lab) = shared.get(&count).and_then(Weak::upgrade) {
-            return lab;
-        }
-        let lab = match Self::new(count) {
-            Ok(lab) => Arc::new(lab),
-            Err(error) => panic!("{error:#}"),
-        };
-        shared.insert(count, Arc::downgrade(&lab));
-        lab
     }
 
     /// A lab of `count` nodes with an empty registry.

@@ -11,7 +11,7 @@ use crate::strange_clients::{connect, head};
 
 #[test]
 fn docker_api_responses_match_requested_api_version() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "versions").unwrap();
     api.docker(&["run", "-d", "--name", "versions", "busybox", "sleep", "1000"]).ok();
     api.docker(&["run", "--name", "versions-line", "busybox", "echo", "line"]).ok();
@@ -48,7 +48,7 @@ fn docker_api_responses_match_requested_api_version() {
 
 #[test]
 fn docker_cli_works_with_api_version_1_24() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "oldest").unwrap();
     // Use Debian's client, because the newest one supports no API version before 1.44.
     let docker = |args: &[&str]| finish(api.command(&api.client).env("DOCKER_API_VERSION", "1.24").args(args));
@@ -92,7 +92,7 @@ fn messages(stream: &mut impl Read) -> String {
 
 #[test]
 fn websocket_attach_carries_container_stdin_stdout_and_stderr() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "websocket").unwrap();
     let script = "read word; echo \"out $word\"; echo err >&2";
     api.docker(&["create", "--name", "websocket", "-i", "busybox", "sh", "-c", script]).ok();

@@ -47,7 +47,7 @@ fn saved_images_are_loaded_and_run() {
 
 #[test]
 fn image_save_and_load_errors_match_docker_messages() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "-q", "busybox"]).ok();
     let output_file = format!("{}/unsaved.tar", lab.directory().display());
@@ -122,7 +122,7 @@ fn load_and_imports_reject_a_gzip_archive_with_a_wrong_or_missing_checksum() {
 
 #[test]
 fn image_history_lists_one_row_per_layer() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "-q", "nginx"]).ok();
     let id = node.skep(&["images", "-q", "--no-trunc", "nginx"]).ok();

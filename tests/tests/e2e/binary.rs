@@ -56,7 +56,7 @@ fn build_script_alone_produces_static_binary() {
 
 #[test]
 fn errors_are_printed_normally_with_rust_backtrace_set() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut command = lab.node(1).command(&["pull", "UPPER"]);
     run(command.env("RUST_BACKTRACE", "1")).unwrap().fails_saying(1, &["must be lowercase"]);
 }
@@ -71,7 +71,7 @@ fn version_flag_works_with_empty_environment() {
 /// Before Linux 5.6, /dev/random blocks while the kernel's entropy estimate is low, which can take minutes on an idle VM.
 #[test]
 fn id_generation_does_not_open_dev_random() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut strace = Command::new("/usr/bin/strace");
     strace.args(["-f", "-e", "trace=open,openat"]);
     let created = run(&mut lab.node(1).command_by(strace, &["volume", "create"])).unwrap();

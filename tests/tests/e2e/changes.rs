@@ -23,7 +23,7 @@ fn output(node: &Node, args: &[&str]) -> Vec<u8> {
 
 #[test]
 fn diff_lists_container_changes_relative_to_image() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "touch /tmp/new; mkdir -p /tmp/sub/deep; rm /bin/cat; echo x >> /etc/passwd; chmod 700 /home; \
                   touch /gone; rm /gone; trap 'exit 0' TERM; while :; do sleep 0.1; done";
@@ -53,7 +53,7 @@ fn diff_lists_container_changes_relative_to_image() {
 
 #[test]
 fn export_archives_container_files_without_mounts_and_can_be_imported() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let file = lab.directory().join("exported.tar");
     let path = file.display().to_string();
@@ -124,7 +124,7 @@ fn export_archives_container_files_without_mounts_and_can_be_imported() {
 
 #[test]
 fn export_fails_if_container_is_removed_meanwhile() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "vanishing", "busybox", "sleep", "1000"]).ok();
     let mut command = node.command(&["export", "vanishing"]);
@@ -147,7 +147,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 
 #[test]
 fn commit_creates_image_with_container_files_and_config() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "echo 1 > /one; ln /one /two; mkdir -p /etc/new; mkfifo /etc/new/pipe; rm /bin/cat; ln -s one /link; \
                   mkdir /d; chmod 1777 /d; touch /ready; while :; do sleep 0.1; done";
@@ -202,7 +202,7 @@ fn commit_creates_image_with_container_files_and_config() {
 /// `commit` can be interrupted at any moment.
 #[test]
 fn container_is_unpaused_when_commit_is_killed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "head -c 300000000 /dev/urandom > /large; touch /ready; sleep 1000";
     node.skep(&["run", "-d", "--name", "large", "busybox", "sh", "-c", script]).ok();
@@ -228,7 +228,7 @@ fn container_is_unpaused_when_commit_is_killed() {
 
 #[test]
 fn image_mount_exposes_image_files_in_container() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["pull", "-q", "nginx"]).ok();
     let mount = "type=image,source=nginx,target=/site";

@@ -19,7 +19,7 @@ struct Compose<'a> {
 
 /// Does the same with Debian's Compose and, in `make test-all`, the current one.
 fn each_compose(name: &str, work: impl Fn(&Compose<'_>)) {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), name).unwrap();
     for program in
         [PathBuf::from(DEBIANS)].into_iter().chain(skep_tests::api::is_test_all().then(|| newest("docker-compose")))

@@ -44,7 +44,7 @@ fn nothing_left(node: &Node) {
 /// Each container exits with 0 only if the other has also received SIGTERM.
 #[test]
 fn stop_and_rm_handle_multiple_containers_in_parallel() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["volume", "create", "meeting"]).ok();
     for (this, other) in [("left", "right"), ("right", "left")] {
@@ -66,7 +66,7 @@ fn stop_and_rm_handle_multiple_containers_in_parallel() {
 
 #[test]
 fn container_exit_codes_match_docker() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let run = |args: &[&str]| {
         let mut all = vec!["run", "--rm", "busybox"];
@@ -141,7 +141,7 @@ fn container_lifecycle_commands_update_status() {
 
 #[test]
 fn run_options_take_effect_inside_container() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     assert_eq!(sh(node, &["-e", "A=1 2", "-e", "B=x"], "echo $A$B").ok(), "1 2x");
     assert_eq!(sh(node, &["-w", "/new/place"], "pwd").ok(), "/new/place");
@@ -188,7 +188,7 @@ fn run_options_take_effect_inside_container() {
 
 #[test]
 fn cgroup_mount_is_read_only_unless_writable_cgroups_is_set() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mounted = |options: &[&str]| sh(lab.node(1), options, "grep ' /sys/fs/cgroup ' /proc/mounts").ok();
     assert!(mounted(&[]).contains(" ro,"), "{}", mounted(&[]));
     let writable = mounted(&["--security-opt", "writable-cgroups=true"]);
@@ -198,7 +198,7 @@ fn cgroup_mount_is_read_only_unless_writable_cgroups_is_set() {
 /// Container monitoring agents and images with systemd are run this way.
 #[test]
 fn bind_mounted_host_cgroups_stay_visible_after_restart() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     // With cgroup v1, the hierarchies are in subdirectories.
     let script = "for at in /host/fs/cgroup /groups; do ls $at/cgroup.procs $at/*/cgroup.procs 2>/dev/null | grep -q . \
@@ -215,7 +215,7 @@ fn bind_mounted_host_cgroups_stay_visible_after_restart() {
 
 #[test]
 fn docker_client_config_sets_proxies_and_ps_format() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let directory = lab.directory().join("docker-settings");
     fs::create_dir(&directory).unwrap();
@@ -232,7 +232,7 @@ fn docker_client_config_sets_proxies_and_ps_format() {
 
 #[test]
 fn commands_are_rejected_when_docker_env_targets_another_daemon() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["create", "--name", "meant-elsewhere", "busybox"]).ok();
     let remove = |name: &str, value: &str| {
@@ -254,7 +254,7 @@ fn commands_are_rejected_when_docker_env_targets_another_daemon() {
 
 #[test]
 fn blkio_and_cpuset_limits_are_applied_to_container_cgroup() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     // Columns of proc(5): major, minor, blocks, name.
     let disks = fs::read_to_string("/proc/partitions").unwrap();
@@ -298,7 +298,7 @@ fn status(text: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn run_and_exec_get_docker_default_confinement() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let status_with = |options: &[&str]| status(&sh(node, options, "cat /proc/self/status").ok());
     let fields = status_with(&[]);
@@ -369,7 +369,7 @@ fn run_and_exec_get_docker_default_confinement() {
 
 #[test]
 fn tty_flag_gives_container_a_working_pseudo_terminal() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let command = node.command(&["run", "--rm", "-it", "--name", "shell", "busybox"]);
     let mut terminal = Terminal::start(&command, 33, 101).unwrap();
@@ -407,7 +407,7 @@ fn tty_flag_gives_container_a_working_pseudo_terminal() {
 
 #[test]
 fn init_flag_runs_command_in_foreground_under_docker_init() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let command = node.command(&["run", "--rm", "-it", "--init", "--name", "minded", "busybox"]);
     let mut terminal = Terminal::start(&command, 33, 101).unwrap();
@@ -434,7 +434,7 @@ fn init_flag_runs_command_in_foreground_under_docker_init() {
 
 #[test]
 fn restart_policies_and_health_checks_update_container_state() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&[
         "run",
@@ -487,7 +487,7 @@ fn restart_policies_and_health_checks_update_container_state() {
 
 #[test]
 fn container_logs_support_follow_tail_and_timestamps() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "for i in 1 2 3 4 5; do echo line $i; done; sleep 0.2; echo err >&2; sleep 0.2; printf partial";
     let label_flags = ["--label", "tier=web", "--log-opt", "labels=tier,none"];
@@ -689,7 +689,7 @@ fn start_and_exec_under_an_emulated_4_18_kernel() {
 
 #[test]
 fn invalid_container_options_are_rejected_with_specific_errors() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     assert_eq!(node.skep(&["run", "--rm", "-u", "5:6", "--group-add", "77", "busybox", "id", "-G"]).ok(), "6 77");
     assert!(node.skep(&["run", "--rm", "busybox", "id"]).ok().starts_with("uid=0(root) gid=0(root) groups=0(root)"));
@@ -715,7 +715,7 @@ fn invalid_container_options_are_rejected_with_specific_errors() {
 
 #[test]
 fn ctrl_c_reaches_container_with_tty_but_no_stdin() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "trap 'echo caught; exit 7' INT; echo ready; while :; do sleep 0.1; done";
     let command = node.command(&["run", "--rm", "-t", "--name", "interrupted", "busybox", "sh", "-c", script]);

@@ -8,7 +8,7 @@ use skep_tests::{Lab, program};
 
 #[test]
 fn cp_copies_files_into_and_out_of_containers() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let host_dir = lab.directory().join("copies");
     fs::create_dir_all(host_dir.join("tree/deep")).unwrap();
@@ -134,7 +134,7 @@ fn cp_into_submount_of_read_only_mount_is_rejected() {
 
 #[test]
 fn cp_to_path_that_a_mount_will_hide_in_a_stopped_container_is_rejected() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let host_dir = lab.directory().join("copies-to-tmpfs");
     fs::create_dir_all(host_dir.join("tree/scratch/deep/volume")).unwrap();

@@ -15,7 +15,7 @@ use crate::archives::{first_request, listen};
 
 /// Runs `work` with each Docker CLI installed on this host.
 fn each_client(name: &str, work: impl Fn(&Lab, &Node, &Api)) {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut api = Api::serve(node, name).unwrap();
     for client in Api::clients() {
@@ -299,7 +299,7 @@ fn docker_cli_pulls_tags_pushes_and_removes_images() {
 
 #[test]
 fn api_build_without_output_is_cancelled_when_client_disconnects() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "cli-left").unwrap();
     let seconds = 20_000_000 + std::process::id();
     let context = lab.directory().join("cli-left");
@@ -317,7 +317,7 @@ fn api_build_without_output_is_cancelled_when_client_disconnects() {
 
 #[test]
 fn api_pull_closes_registry_connection_when_client_is_killed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "cli-gone").unwrap();
     let (address, registry) = listen(&lab, 5004);
     let client = start(api.command(&api.client).args(["pull", &format!("{address}/app:1")])).unwrap();

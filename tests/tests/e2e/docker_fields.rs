@@ -17,7 +17,7 @@ fn post(api: &Api, address: &str, body: &Value) {
 
 #[test]
 fn api_container_update_sets_and_clears_block_device_limits() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "fields-io").unwrap();
     api.docker(&["run", "-d", "--name", "fields-io", "busybox", "sleep", "1000"]).ok();
     // Columns of proc(5): major, minor, blocks, name.
@@ -40,7 +40,7 @@ fn api_container_update_sets_and_clears_block_device_limits() {
 
 #[test]
 fn api_endpoint_link_local_ips_and_driver_opts_are_applied() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "fields-net").unwrap();
     api.docker(&["pull", "-q", "busybox"]).ok();
     api.docker(&["network", "create", "fields-net"]).ok();
@@ -75,7 +75,7 @@ fn api_endpoint_link_local_ips_and_driver_opts_are_applied() {
 
 #[test]
 fn api_creates_ipv6_only_network() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "fields-six").unwrap();
     post(&api, "/networks/create", &json!({"Name": "fields-six", "EnableIPv4": false, "EnableIPv6": true}));
     for name in ["fields-six-a", "fields-six-b"] {

@@ -38,7 +38,6 @@ fn docker_cli_logs_in_to_and_searches_registry() {
 
 #[test]
 fn docker_cli_prunes_only_unused_objects() {
-    // Use a private lab: pruning would also remove other tests' objects.
     let lab = Lab::new(1).unwrap();
     let mut api = Api::serve(lab.node(1), "cli-prune").unwrap();
     let context = lab.directory().join("cli-prune");

@@ -9,7 +9,7 @@ use skep_tests::api::{Api, client, finish, script};
 const PYTHON: &str = "/usr/bin/python3";
 
 fn succeeds(name: &str, language: &str, file: &str, prepare: impl Fn(&mut Command)) {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), name).unwrap();
     succeeds_with(&lab, &api, [language, file, name], prepare);
 }

@@ -9,7 +9,7 @@ use skep_tests::api::Api;
 
 #[test]
 fn docker_cli_reaches_skep_through_contexts_and_dial_stdio() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut api = Api::serve(lab.node(1), "cli-context").unwrap();
     let endpoint = format!("host=unix://{}", api.socket.display());
     for client in Api::clients() {
@@ -45,7 +45,7 @@ fn docker_cli_reaches_skep_through_contexts_and_dial_stdio() {
 
 #[test]
 fn docker_cli_plugin_and_checkpoint_commands_fail_as_unsupported() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut api = Api::serve(lab.node(1), "cli-absent").unwrap();
     let plugin = lab.directory().join("cli-absent");
     fs::create_dir_all(plugin.join("rootfs")).unwrap();
@@ -80,7 +80,7 @@ mod extended {
 
     #[test]
     fn commands_added_in_newer_docker_cli_work() {
-        let lab = Lab::shared(1);
+        let lab = Lab::new(1).unwrap();
         let mut api = Api::serve(lab.node(1), "cli-newer").unwrap();
         let file = lab.directory().join("cli-newer.yaml");
         fs::write(&file, "services:\n  web:\n    image: ${WORD:-nginx}\n").unwrap();
@@ -98,7 +98,7 @@ mod extended {
 
     #[test]
     fn docker_cli_creates_manifest_lists() {
-        let lab = Lab::shared(1);
+        let lab = Lab::new(1).unwrap();
         let mut api = Api::serve(lab.node(1), "cli-manifest").unwrap();
         let [image, list] = ["box:1", "list:1"].map(|name| format!("{}/cli-manifest/{name}", lab.registry.address));
         api.docker(&["pull", "-q", "busybox"]).ok();

@@ -84,7 +84,7 @@ fn worker_task_keeps_docker_socket_when_agent_is_killed() {
 
 #[test]
 fn bind_mount_of_missing_socket_creates_no_directory() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let socket = lab.directory().join("absent.sock");
     let mount = format!("{}:/a.sock", socket.display());
     lab.node(1).skep(&["run", "--rm", "-v", &mount, "busybox", "true"]).fails_saying(125, &["absent.sock"]);

@@ -51,7 +51,7 @@ fn assert_counts(text: &str, first: usize) {
 
 #[test]
 fn logs_reads_and_follows_across_rotated_files() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let count = "i=0; while [ $i -lt 3000 ]; do echo $i; i=$((i+1)); done";
     for (driver, options) in [
@@ -87,7 +87,7 @@ fn logs_reads_and_follows_across_rotated_files() {
 
 #[test]
 fn non_blocking_log_mode_does_not_stall_container() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "until [ -e /go ]; do sleep 0.1; done; head -c 3000000 /dev/zero | tr '\\0' x | fold -w 1000; \
                   touch /done; while :; do echo more; sleep 0.1; done";
@@ -128,7 +128,7 @@ fn listen(node: &Node, port: u16) -> (TcpListener, u16) {
 
 #[test]
 fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     // Use a non-ephemeral port, which the kernel will not hand out while the server is down.
     let (listener, port) = listen(node, 514);
@@ -178,7 +178,7 @@ fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
 
 #[test]
 fn fluentd_and_gelf_drivers_deliver_container_output() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for (driver, options, expected) in [
         ("fluentd", "fluentd-async=true", &b"hello"[..]),
@@ -199,7 +199,7 @@ fn fluentd_and_gelf_drivers_deliver_container_output() {
 
 #[test]
 fn journald_driver_sends_docker_fields() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let directory = lab.directory().join("journal");
     fs::create_dir_all(directory.join("journal")).unwrap();

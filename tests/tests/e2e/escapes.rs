@@ -84,7 +84,7 @@ fn symlink_swap_race_does_not_redirect_cp_or_mounts_to_host() {
 /// The kernel runs a hierarchy's `release_agent` as host root. The script only writes back each file's current value.
 #[test]
 fn container_cannot_write_cgroup_release_agent() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let probe = "mkdir -p /own; mount -t cgroup -o $0 none /own; \
         for file in /own/release_agent /sys/fs/cgroup/release_agent /sys/fs/cgroup/*/release_agent; do \
         [ -e $file ] && agent=$(cat $file) && echo \"$agent\" >$file && echo $file can be written to; done";

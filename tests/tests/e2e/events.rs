@@ -17,7 +17,7 @@ fn now(node: &Node) -> String {
 
 #[test]
 fn host_events_are_streamed_live_and_replayed_with_filters() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let since = now(node);
     let mut live = followed(node, &["events", "--since", &since, "-f", "container=told", "--format", "{{.Action}}"]);

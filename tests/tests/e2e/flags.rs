@@ -7,7 +7,7 @@ use skep_tests::{Lab, wait_until};
 
 #[test]
 fn run_flags_and_env_and_label_files_are_applied() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let directory = lab.directory().join("flags");
     fs::create_dir(&directory).unwrap();
@@ -54,7 +54,7 @@ fn run_flags_and_env_and_label_files_are_applied() {
 
 #[test]
 fn image_health_check_can_be_disabled_or_given_start_interval() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["create", "--name", "checked-base", "busybox"]).ok();
     let check = "HEALTHCHECK --interval=1h CMD true";

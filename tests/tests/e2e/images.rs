@@ -84,7 +84,7 @@ fn image_pull_and_list_output_matches_docker() {
 
 #[test]
 fn pull_accepts_all_docker_image_reference_forms() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let digest = tutorial::busybox("1.28.3", Format::Docker).unwrap().digest().to_owned();
     for reference in [
@@ -102,7 +102,7 @@ fn pull_accepts_all_docker_image_reference_forms() {
 
 #[test]
 fn image_layers_apply_whiteouts_and_opaque_dirs_in_both_formats() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for tag in ["latest", "alpine"] {
         let image = format!("nginx:{tag}");
@@ -119,7 +119,7 @@ fn image_layers_apply_whiteouts_and_opaque_dirs_in_both_formats() {
 
 #[test]
 fn image_platform_is_taken_from_index_rather_than_config() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     // The image's config names the host's platform.
     let mut image = tutorial::busybox("listed", Format::Oci).unwrap();
@@ -190,7 +190,7 @@ fn pull_draws_progress_on_a_terminal() {
 
 #[test]
 fn pull_tries_mirrors_first_and_falls_back_to_registry() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut node = lab.node(1).clone();
     let gateway = lab.gateway();
     let mirror = rogue(&lab, 5003, Fault::None);
@@ -424,7 +424,7 @@ impl Signer {
 
 #[test]
 fn pull_enforces_signature_policy() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut image = tutorial::busybox("latest", Format::OciIndex).unwrap();
     "strict/app".clone_into(&mut image.repository);
     lab.push(&image).unwrap();

@@ -83,7 +83,7 @@ fn of_swarm(docker: &Dockerd, theirs: &Node, ours: &Node) {
 
 #[test]
 fn migrate_docker_rejects_remote_or_missing_daemon_and_invalid_flags() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let refused = |args: &[&str]| lab.node(1).skep(&[&["migrate", "docker"], args].concat());
     refused(&["--from", "tcp://192.0.2.1:2376"]).fails_saying(1, &["run skep there"]);
     refused(&["--from", "unix:///nowhere"])

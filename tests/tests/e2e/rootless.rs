@@ -129,7 +129,7 @@ impl Drop for User {
 
 #[test]
 fn rootless_containers_run_with_networking_and_leave_no_processes() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 1);
     assert_eq!(me.skep(&["run", "--rm", "busybox", "id", "-u"]).ok(), "0");
     assert_eq!(me.skep(&["run", "--rm", "--user", "1000:1000", "busybox", "id", "-u"]).ok(), "1000");
@@ -170,7 +170,7 @@ fn rootless_containers_run_with_networking_and_leave_no_processes() {
 
 #[test]
 fn rootless_bind_mounted_host_cgroups_stay_visible_after_restart() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 7);
     let script = "ls /groups | xargs; false";
     let args = ["run", "-d", "--name", "watcher", "--network", "none", "--restart", "on-failure:1"];
@@ -186,7 +186,7 @@ fn rootless_bind_mounted_host_cgroups_stay_visible_after_restart() {
 
 #[test]
 fn rootless_error_for_a_second_data_root_suggests_another_run_root() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 9);
     let [root, run_root] = ["home/other", "run/other"].map(|path| me.directory.join(path).display().to_string());
     me.skep(&["ps"]).ok();
@@ -198,7 +198,7 @@ fn rootless_error_for_a_second_data_root_suggests_another_run_root() {
 
 #[test]
 fn rootless_commit_preserves_opaque_directories_and_owners() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 2);
     // A recreated directory hides the image's contents, and stays opaque in the committed image.
     let change = "rm -r /var && mkdir /var && echo new >/var/only && chown 7:8 /var/only";
@@ -211,7 +211,7 @@ fn rootless_commit_preserves_opaque_directories_and_owners() {
 
 #[test]
 fn rootless_exec_and_run_work_after_process_holding_namespaces_is_killed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 3);
     me.skep(&["run", "-d", "--name", "box", "busybox", "sleep", "1000"]).ok();
     kill(me.process_of("__keeper"), Signal::SIGKILL).unwrap();
@@ -222,7 +222,7 @@ fn rootless_exec_and_run_work_after_process_holding_namespaces_is_killed() {
 
 #[test]
 fn rootless_restart_after_shim_crash_kills_the_orphaned_container_process() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 6);
     let run = ["run", "-d", "--name", "box", "--net", "none", "--restart", "always", "--user", "1000"];
     me.skep(&[run.as_slice(), &["busybox", "sleep", "1000"]].concat()).ok();
@@ -243,7 +243,7 @@ fn rootless_restart_after_shim_crash_kills_the_orphaned_container_process() {
 
 #[test]
 fn rootless_mode_reports_missing_helper_programs() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 4);
     let run_with_only = |programs: &[&str], arguments: &[&str]| {
         let tools = me.directory.join(format!("tools{}", programs.len()));
@@ -274,7 +274,7 @@ fn rootless_mode_reports_missing_helper_programs() {
 /// Only cgroup v2 can be delegated to a user; the VM of `make test-vm` has it.
 #[test]
 fn rootless_limits_apply_with_delegated_cgroup_and_fail_without() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let mut me = User::on(&lab, 5);
     let limited = ["run", "--rm", "--net", "none", "--memory", "64m", "busybox", "cat", "/sys/fs/cgroup/memory.max"];
     me.skep(&limited).fails_saying(125, &["a memory limit", "systemctl --user"]);

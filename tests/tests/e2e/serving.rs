@@ -29,7 +29,7 @@ fn wait_served(socket: &Path) -> Answer {
 
 #[test]
 fn socket_activated_api_exits_after_its_last_client() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let socket = lab.directory().join("activated.sock");
     let server = node.command(&["api", "--idle", "1s"]);
@@ -153,7 +153,7 @@ fn certify(directory: &Path, node: &Node) -> [String; 3] {
 
 #[test]
 fn api_over_tcp_requires_mutual_tls() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let [authority, certificate, key] = certify(&node.home.join("tls/.docker"), node);
     let listen = ["--listen", "tcp://0.0.0.0:2376", "--tlscacert", &authority, "--tlscert", &certificate];

@@ -31,7 +31,7 @@ fn refused(api: &Api, args: &[&str], status: u16, reason: &str) {
 
 #[test]
 fn api_rejects_malformed_requests_with_a_reason() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "curl").unwrap();
     assert_eq!(curl(&api, &["/_ping"]), (200, "OK".to_owned()));
     refused(&api, &["/v1.12/info"], 400, "client version 1.12 is too old");
@@ -90,7 +90,7 @@ fn pack(archive: &Path, name: &str, target: Option<&str>) -> String {
 
 #[test]
 fn api_rejects_path_traversal_in_dockerfile_and_object_names() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "out").unwrap();
     let context = pack(&lab.directory().join("out.tar"), "Dockerfile", Some("/etc/shadow"));
     for file in ["Dockerfile", "../../etc/shadow", "%2Fetc%2Fshadow"] {
@@ -119,7 +119,7 @@ fn api_rejects_path_traversal_in_dockerfile_and_object_names() {
 
 #[test]
 fn api_parses_json_like_go_ignoring_key_case_and_nulls() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "go").unwrap();
     api.docker(&["pull", "-q", "busybox"]).ok();
     let body =
@@ -146,7 +146,7 @@ fn api_parses_json_like_go_ignoring_key_case_and_nulls() {
 
 #[test]
 fn api_exec_instance_can_only_be_started_once() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "twice").unwrap();
     api.docker(&["run", "-d", "--name", "twice", "busybox", "sleep", "1000"]).ok();
     let (status, created) = curl(&api, &["-d", r#"{"Cmd": ["true"], "AttachStdout": true}"#, "/containers/twice/exec"]);
@@ -219,7 +219,7 @@ fn output(mut frames: impl Read) -> String {
 
 #[test]
 fn api_attach_keeps_sending_output_after_client_half_close() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "half").unwrap();
     let script = "cat; echo rest; sleep 1; echo end";
     for (request_tail, status) in [("HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: tcp", 101), ("HTTP/1.1", 200)] {
@@ -237,7 +237,7 @@ fn api_attach_keeps_sending_output_after_client_half_close() {
 
 #[test]
 fn api_streams_to_two_hundred_clients_without_leaks() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "many").unwrap();
     api.docker(&["run", "-d", "--name", "many", "busybox", "sh", "-c", "while :; do echo line; sleep 0.1; done"]).ok();
     // Plus one descriptor by which the server tracks whether the container is still running.
@@ -274,7 +274,7 @@ fn api_streams_to_two_hundred_clients_without_leaks() {
 #[test]
 fn api_memory_stays_bounded_when_clients_never_read() {
     const EACH: usize = 10;
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let api = Api::serve(lab.node(1), "flood").unwrap();
     let flood = "yes \"$(seq -s ' ' 250)\" | tr '\\n' ' ' | head -c 8000000; echo";
     let script = format!("read word; {flood}; echo end; exec sleep 1000");

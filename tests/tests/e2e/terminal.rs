@@ -57,7 +57,7 @@ const TRAP: &str = "trap 'exit 22' HUP INT QUIT TERM ALRM USR1 37; echo ready; w
 
 #[test]
 fn run_with_tty_forwards_signals_to_container() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for signal in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT, Signal::SIGALRM, Signal::SIGUSR1] {
         let run = node.command(&["run", "--rm", "-it", "--name", "trapped", "busybox", "sh", "-c", TRAP]);
@@ -71,7 +71,7 @@ fn run_with_tty_forwards_signals_to_container() {
 
 #[test]
 fn exec_with_tty_forwards_signals_to_its_process() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "trap-host", "busybox", "sleep", "1000"]).ok();
     for signal in [Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT] {
@@ -86,7 +86,7 @@ fn exec_with_tty_forwards_signals_to_its_process() {
 
 #[test]
 fn closing_terminal_of_run_sends_sighup_to_container() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let run = node.command(&["run", "--rm", "-it", "--name", "closed", "busybox", "sh", "-c", TRAP]);
     let mut terminal = Terminal::start(&run, 24, 80).unwrap();
@@ -98,7 +98,7 @@ fn closing_terminal_of_run_sends_sighup_to_container() {
 
 #[test]
 fn container_keeps_running_when_attach_terminal_hangs_up() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-dit", "--name", "before", "busybox", "sh", "-c", TRAP]).ok();
     let attach = node.command(&["attach", "before"]);
@@ -118,7 +118,7 @@ fn container_keeps_running_when_attach_terminal_hangs_up() {
 
 #[test]
 fn run_without_tty_forwards_all_signals() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let script = "trap 'echo winch' WINCH; trap 'echo tstp' TSTP; trap 'echo alrm' ALRM; trap 'exit 23' 37; \
                   echo ready; while :; do sleep 0.1; done";
@@ -139,7 +139,7 @@ fn run_without_tty_forwards_all_signals() {
 
 #[test]
 fn sig_proxy_false_lets_signal_end_only_the_client() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let mut command = node.command(&["run", "--sig-proxy=false", "--name", "deaf", "busybox", "sh", "-c", TRAP]);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -153,7 +153,7 @@ fn sig_proxy_false_lets_signal_end_only_the_client() {
 
 #[test]
 fn terminal_input_is_read_while_output_is_blocked() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "loud", "busybox", "sleep", "1000"]).ok();
     let yes_runs = |expected: bool| {
@@ -189,7 +189,7 @@ fn terminal_input_is_read_while_output_is_blocked() {
 
 #[test]
 fn exec_process_gets_sigpipe_when_client_stdout_is_closed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["run", "-d", "--name", "piped", "busybox", "sleep", "1000"]).ok();
     let mut command = node.command(&["exec", "piped", "yes"]);

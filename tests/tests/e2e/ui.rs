@@ -112,12 +112,11 @@ fn terminal_ui_shows_live_swarm_changes() {
 
 #[test]
 fn terminal_ui_local_mode_shows_and_manages_containers() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     node.skep(&["ui"]).fails_saying(1, &["needs a terminal", "'skep service ps'", "'skep ps'"]);
     let mut terminal =
         Terminal::start(&below_shell(&node.command(&["ui", "--local", "--allow-changes"])), 24, 80).unwrap();
-    // Filter the list, because other tests share this node.
     terminal.send("/seen-here\r").unwrap();
     wait_line(&terminal, "Containers (0)", &["seen-here"]);
     let script = "while echo it talks; do sleep 0.02; done";

@@ -15,7 +15,7 @@ fn is_mounted(path: &str) -> bool {
 
 #[test]
 fn volume_with_mount_options_is_mounted_while_containers_use_it() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let options = ["-o", "type=tmpfs", "-o", "device=tmpfs", "-o", "o=size=1m,noexec"];
     node.skep(&[&["volume", "create"], &options[..], &["fast"]].concat()).ok();
@@ -95,7 +95,7 @@ fn bind_backed_volume_exposes_host_directory_and_rm_keeps_its_files() {
 
 #[test]
 fn anonymous_volume_is_overridden_by_other_mount_on_same_target() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for name in ["giver-1", "giver-2"] {
         let write = format!("echo {name} >/data/file");

@@ -19,7 +19,7 @@ fn twenty_concurrent_runs_succeed_and_leave_no_containers() {
 /// Both commands succeed, one after the other, and leave a consistent state.
 #[test]
 fn concurrent_commands_on_same_object_both_succeed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let both = |one: &[&str], other: &[&str]| {
         let first = node.spawn(one).unwrap();
@@ -51,7 +51,7 @@ fn concurrent_commands_on_same_object_both_succeed() {
 
 #[test]
 fn concurrent_rm_force_of_same_container_all_succeed() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     for _ in 0..5 {
         node.skep(&["run", "-d", "--name", "wanted-away", "busybox", "sleep", "1000"]).ok();

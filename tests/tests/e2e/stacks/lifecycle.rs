@@ -26,7 +26,7 @@ impl Project<'_> {
 
 #[test]
 fn compose_up_rejects_an_inline_config_that_a_tmpfs_would_hide() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!(
         "services:\n  app: {{{IDLE}, tmpfs: [/run], configs: [{{source: c, target: /run/c}}]}}\nconfigs: {{c: {{content: a}}}}"
     );
@@ -68,7 +68,7 @@ fn prune_keeps_a_restarting_container_and_its_network() {
 
 #[test]
 fn compose_rm_keeps_a_container_that_starts_during_the_prompt_and_removes_the_others() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!("services:\n  a: {{{IDLE}}}\n  b: {{{IDLE}}}\n  c: {{{IDLE}}}");
     let project = Project::written(&lab, "prompted", &text);
     project.line("compose up -d");
@@ -167,7 +167,7 @@ fn container_that_waits_for_its_restart_is_neither_healthy_nor_running() {
 
 #[test]
 fn compose_manages_project_without_its_files() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!(
         "services:\n  app: {{{IDLE}, env_file: a.env, depends_on: [db]}}\n  db: {{{IDLE}, volumes: ['data:/data']}}\nvolumes: {{data: }}"
     );
@@ -204,7 +204,7 @@ fn compose_manages_project_without_its_files() {
 
 #[test]
 fn compose_honours_conditions_hooks_and_secrets_on_every_start() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!(
         "services:
   job: {{image: busybox, command: test ! -e /here/fail, volumes: ['.:/here']}}
@@ -238,7 +238,7 @@ secrets: {{key: {{environment: KEY}}}}"
 
 #[test]
 fn compose_up_recreates_only_changed_containers() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!(
         "services:\n  db: {{{IDLE}}}\n  app: {{{IDLE}, depends_on: [db], configs: [{{source: c, mode: 0400}}]}}\nconfigs: {{c: {{content: a}}}}"
     );
@@ -262,7 +262,7 @@ fn compose_up_recreates_only_changed_containers() {
 
 #[test]
 fn compose_up_recreates_or_restores_changed_network() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = |subnet: &str| {
         format!(
             "services:\n  app: {{{IDLE}}}\n  side: {{{IDLE}, network_mode: 'service:app'}}\n\
