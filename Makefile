@@ -210,7 +210,7 @@ bench: deps-bench $(if $(BINARY),,build) ## the benchmarks of docs/performance.m
 	@# Measure a copy, as users have: more of the linker's own output file stays resident in memory.
 	install -D "$(or $(BINARY),$(RELEASE))" "$(TARGET)/bench/skep"
 	for name in $(BENCH_EXAMPLES); do install -D -t "$(TARGET)/bench/examples" "$(dir $(RELEASE))examples/$$name"; done
-	SKEP_BIN="$(TARGET)/bench/skep" $(if $(ROUNDS),SKEP_BENCH_ROUNDS=$(ROUNDS)) $(if $(MIB),SKEP_BENCH_MIB=$(MIB)) \
+	SKEP_TEST_SLOW=1 SKEP_BIN="$(TARGET)/bench/skep" $(if $(ROUNDS),SKEP_BENCH_ROUNDS=$(ROUNDS)) $(if $(MIB),SKEP_BENCH_MIB=$(MIB)) \
 		$(TOOLS) "$(QUICK)/skep-bench" $(ONLY)
 
 # For the features of Linux 5.4, and socket mediation, which that list lacks: without it, `deny network alg` is dropped silently.

@@ -41,4 +41,4 @@ pub mod wait;
 
 pub use lab::{Lab, Node};
 pub use program::Finished;
-pub use wait::{slow, wait_until};
+pub use wait::{paced, slow, wait_until};

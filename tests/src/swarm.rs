@@ -289,7 +289,7 @@ pub fn under_load<T>(nodes: &[Node], clients: Vec<Client<'_>>, work: impl FnOnce
                 drop(started.take());
             }
             failures.extend(send_request(node).err().map(|error| format!("visit {visit}, {}: {error}", node.name)));
-            thread::sleep(slow(Duration::from_millis(10)));
+            thread::sleep(crate::paced(Duration::from_millis(10)));
         }
         failures
     };

@@ -3,12 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// `limit` stretched by `SKEP_TEST_SLOW` (a whole factor; software emulation needs about 10).
-#[must_use]
-pub fn slow(limit: Duration) -> Duration {
-    let factor = std::env::var("SKEP_TEST_SLOW").ok().and_then(|text| text.parse::<u32>().ok()).unwrap_or(1);
-    limit * factor.max(1)
-}
+pub use skep_test_support::{paced, slow};
 
 /// Polls `condition` until it returns `Ok`, for at most `limit` (scaled on slow hosts), and returns its value.
 ///
@@ -35,7 +30,7 @@ pub fn try_until<T>(limit: Duration, condition: &mut impl FnMut() -> Result<T, S
             Ok(value) => return Ok(value),
             Err(reason) if Instant::now() > deadline => return Err(reason),
             // Sleep longer than the check took, to leave most of a busy CPU to the work being waited for.
-            Err(_) => thread::sleep((started.elapsed() * 3).min(slow(longest)).max(pause)),
+            Err(_) => thread::sleep((started.elapsed() * 3).min(paced(longest)).max(pause)),
         }
         pause = (pause * 2).min(longest);
     }

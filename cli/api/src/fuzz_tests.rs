@@ -84,7 +84,8 @@ const SERVICE: &str = r#"{
 fn each(valid: &Value, respond: impl AsyncFn(Value) -> StatusCode) {
     let runtime = Runtime::new().unwrap();
     fuzz_json::each(valid, |body| {
-        let status = runtime.block_on(async { timeout(TIMEOUT, respond(body)).await.unwrap() });
+        let status =
+            runtime.block_on(async { timeout(skep_test_support::slow(TIMEOUT), respond(body)).await.unwrap() });
         let is_refused = status.is_client_error() || status == StatusCode::NOT_IMPLEMENTED;
         assert!(is_refused || status == StatusCode::CREATED, "{status}");
     });

@@ -314,7 +314,7 @@ mod tests {
                 started_rx.recv().await.unwrap();
             }
             let other = run_for_request(|| Ok::<_, Failure>(()));
-            timeout(Duration::from_secs(60), other).await.unwrap().unwrap();
+            timeout(skep_test_support::slow(Duration::from_secs(60)), other).await.unwrap().unwrap();
             assert!(started_rx.try_recv().is_err());
             // The last upload starts once the other clients disconnect.
             drop(clients);

@@ -232,7 +232,7 @@ fn publishing_udp_port_keeps_outbound_flows_to_same_port() {
         let server = socket_in(&outside.path, 53);
         assert!(soon_echoes(&client, &server));
         for socket in [&client, &server] {
-            socket.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+            socket.set_read_timeout(Some(skep_test_support::slow(std::time::Duration::from_secs(30)))).unwrap();
         }
         client.send(b"?").unwrap();
         let (_, from) = server.recv_from(&mut [0]).unwrap();

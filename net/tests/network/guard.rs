@@ -117,7 +117,7 @@ fn host_receives_no_spoofed_frames_from_container() {
         send_datagram([0x01, 0x80, 0xc2, 0, 0, 0x0e], endpoint.address.addr(), 2);
         send_datagram(bridge, endpoint.address.addr(), 3);
         let mut received = [0];
-        listener.set_read_timeout(Some(std::time::Duration::from_secs(30))).unwrap();
+        listener.set_read_timeout(Some(skep_test_support::slow(std::time::Duration::from_secs(30)))).unwrap();
         listener.recv(&mut received).unwrap();
         assert_eq!(received, [3]);
         // With a link-local address, the host would accept router advertisements from any container.

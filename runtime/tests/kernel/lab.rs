@@ -220,7 +220,7 @@ fn spawn(wrapper: &[impl AsRef<str>], role: &str, request: &impl serde::Serializ
 
 /// Polls until `probe` returns a value; panics after 30 seconds.
 pub(crate) fn wait_for<T>(description: &str, mut probe: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + Duration::from_secs(30);
+    let end = Instant::now() + skep_test_support::slow(Duration::from_secs(30));
     loop {
         if let Some(found) = probe() {
             return found;

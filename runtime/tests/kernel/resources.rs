@@ -101,7 +101,7 @@ fn cgroup_stats_reflect_cpu_usage_pause_and_limit_updates(lab: &Lab) {
     let paths = Paths::find(&running.config.cgroup).unwrap();
     let busy = || paths.stats().unwrap().cpu_usage_ns;
     let until = |message: &str, done: &dyn Fn() -> bool| {
-        let end = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        let end = std::time::Instant::now() + skep_test_support::slow(std::time::Duration::from_secs(30));
         while !done() {
             assert!(std::time::Instant::now() < end, "{message}");
             std::thread::sleep(std::time::Duration::from_millis(2));

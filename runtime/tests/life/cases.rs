@@ -470,7 +470,7 @@ fn detached_tty_exec_gets_no_sighup_and_its_output_is_drained(node: &Node) {
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
     let ps = || String::from_utf8(node.exec(&id, &["ps"]).stdout).unwrap();
     let exists = |path: &str| node.exec(&id, &["test", "-e", path]).status.success();
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + skep_test_support::slow(Duration::from_secs(60));
     while !exists("/survived") && !exists("/hup") {
         assert!(Instant::now() < deadline, "it was ended: {}", ps());
     }

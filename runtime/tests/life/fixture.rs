@@ -11,6 +11,7 @@ use skep_image::Digest;
 use skep_runtime::config::{ContainerConfig, MountSpec, MountType, NetworkMode};
 use skep_runtime::state::{ContainerState, Status};
 use skep_runtime::{LogOptions, LogStream, RemoveOptions, Roots, Runtime};
+use skep_test_support::slow;
 
 /// A test's name and function.
 pub(crate) type Case = (&'static str, fn(&Node));
@@ -94,7 +95,7 @@ impl Node {
 
     /// Polls the container's state until `condition` holds.
     pub(crate) fn until(&self, id: &str, condition: impl Fn(&ContainerState) -> bool) -> ContainerState {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + slow(Duration::from_secs(60));
         loop {
             let state = self.state(id);
             if condition(&state) {
@@ -113,7 +114,7 @@ impl Node {
 
     /// Waits for a text on standard output.
     pub(crate) fn until_printed(&self, id: &str, text: &str) {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + slow(Duration::from_secs(60));
         while !self.log(id, LogStream::Stdout).contains(text) {
             assert!(Instant::now() < deadline, "timed out waiting for {text:?} on stdout");
             self.runtime.wait_for_container_change(id, Duration::from_millis(200)).unwrap();
@@ -148,7 +149,7 @@ impl Node {
         let mounts: Vec<&str> = mounts.lines().filter(|line| line.contains(&name) && !line.contains("netns")).collect();
         assert!(mounts.is_empty(), "left mounted: {mounts:?}");
         // A shim exits only after it has reported its container's exit.
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let deadline = Instant::now() + slow(Duration::from_secs(30));
         while let Some(process) = processes_of(&name).first() {
             assert!(Instant::now() < deadline, "left running: {process}");
             std::thread::sleep(Duration::from_millis(10));

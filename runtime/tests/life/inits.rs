@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use skep_runtime::LogStream;
 use skep_runtime::config::ContainerConfig;
+use skep_test_support::slow;
 
 use crate::fixture::{Case, Node};
 
@@ -40,13 +41,13 @@ fn container_init_reaps_orphaned_processes(node: &Node) {
     let config = node.shell(script);
     let zombies = |id: &str| output(node, id, "grep -l 'State:.Z' /proc/[0-9]*/status | wc -l").trim().to_owned();
     let until = |id: &str, count: &str| {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + slow(Duration::from_secs(60));
         while zombies(id) != count {
             assert!(Instant::now() < deadline, "{} and not {count}: {:?}", zombies(id), commands(node, id));
         }
     };
     let end = |id: &str| {
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + slow(Duration::from_secs(60));
         while !commands(node, id).iter().any(|command| command == "sleep 1000") {
             assert!(Instant::now() < deadline, "{:?}", commands(node, id));
         }
@@ -58,7 +59,7 @@ fn container_init_reaps_orphaned_processes(node: &Node) {
     let id = node.run(&with_init(config));
     end(&id);
     let first = format!("/sbin/docker-init -- sh -c {script}");
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + slow(Duration::from_secs(60));
     while commands(node, &id) != [first.as_str(), "sleep 1000"] {
         assert!(Instant::now() < deadline, "{:?}", commands(node, &id));
     }

@@ -7,6 +7,7 @@ use skep_runtime::{
     Ahead, Attach, Awaited, Error, ExecOptions, Follow as _, Input, LogOptions, LogRead, Output, OutputDecoder,
     RemoveOptions, Result, Session,
 };
+use skep_test_support::slow;
 
 use crate::fixture::{Case, Node};
 
@@ -66,7 +67,7 @@ fn read_output_until(session: &Session, done: impl Fn(&str) -> bool) -> (String,
 }
 
 fn wait_for_path(node: &Node, id: &str, path: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + slow(Duration::from_secs(60));
     while !node.exec(id, &["test", "-e", path]).status.success() {
         assert!(Instant::now() < deadline, "timed out waiting for {path}");
     }
@@ -119,7 +120,7 @@ fn exec_exit_is_reported_only_once(node: &Node) {
     let session = exec(node, &id, &options(&["sh", "-c", script]));
     wait_for_path(node, &id, "/ended");
     let ps = || String::from_utf8(node.exec(&id, &["ps"]).stdout).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + slow(Duration::from_secs(60));
     while ps().contains(" sh") {
         assert!(Instant::now() < deadline, "{}", ps());
     }

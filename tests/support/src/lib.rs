@@ -8,3 +8,6 @@ pub mod fuzz_bytes;
 pub mod fuzz_json;
 pub mod harness;
 pub mod tar_builder;
+mod time;
+
+pub use time::{paced, slow};

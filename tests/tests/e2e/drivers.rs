@@ -11,6 +11,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_tests::lab::words;
+use skep_tests::slow;
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, sweep, wait_until};
 
@@ -165,7 +166,7 @@ fn syslog_driver_delivers_lines_including_those_logged_during_outage() {
     refused.fails_saying(125, &["failed to initialize logging driver: dial tcp 127.0.0.1"]);
     // A datagram is sent even without a listener; without a local copy, `logs` has nothing to read.
     let socket = node.namespace.inside(|| Ok(UdpSocket::bind("127.0.0.1:0")?)).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.set_read_timeout(Some(slow(TIMEOUT))).unwrap();
     let address = format!("syslog-address=udp://{}", socket.local_addr().unwrap());
     run(node, "syslog", &[&address, "cache-disabled=true"], &["--name", "brief"], "echo hello").ok();
     let mut datagram = [0; 1000];
@@ -205,7 +206,7 @@ fn journald_driver_sends_docker_fields() {
     fs::create_dir_all(directory.join("journal")).unwrap();
     node.skep(&["pull", "busybox"]).ok();
     let socket = UnixDatagram::bind(directory.join("journal/socket")).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.set_read_timeout(Some(slow(TIMEOUT))).unwrap();
     // A private mount namespace puts the mock socket at journald's path. The directory already exists if systemd runs.
     let created_dir = fs::create_dir("/run/systemd").is_ok();
     let skep = node.command(&["run", "--name", "noted", "--log-driver", "journald", "--log-opt", "labels=tier"]);

@@ -203,7 +203,7 @@ impl BackupLab {
         let (pid, started) = (Pid::from_raw(backup.pid().cast_signed()), Instant::now());
         let file = File::options().write(true).open(volumes::path(node, "data").join("large")).unwrap();
         while !self.container.is_frozen(node) {
-            assert!(backup.is_running() && started.elapsed() < 2 * LIMIT, "the freeze was missed");
+            assert!(backup.is_running() && started.elapsed() < skep_tests::slow(2 * LIMIT), "the freeze was missed");
             file.write_all_at(b"changed", 0).unwrap();
             for signal in [Signal::SIGCONT, Signal::SIGSTOP] {
                 kill(pid, signal).unwrap();

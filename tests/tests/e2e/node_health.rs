@@ -108,7 +108,7 @@ mod extended {
             let address = manager.at(80);
             let get = move || {
                 let mut stream = TcpStream::connect(address)?;
-                stream.set_read_timeout(Some(LIMIT))?;
+                stream.set_read_timeout(Some(skep_tests::slow(LIMIT)))?;
                 stream.write_all(b"GET / HTTP/1.0\r\nHost: web.internal\r\n\r\n")?;
                 Ok(io::read_to_string(stream)?)
             };

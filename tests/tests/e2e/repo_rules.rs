@@ -5,6 +5,7 @@ mod documents;
 mod layers;
 mod message_text;
 mod side_effects;
+mod time_limits;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -62,7 +62,7 @@ fn agent_under_systemd_notifies_ready_and_keeps_running_after_leave() {
     let node = lab.node(1);
     let socket = lab.directory().join("notify.sock");
     let systemd = UnixDatagram::bind(&socket).unwrap();
-    systemd.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    systemd.set_read_timeout(Some(skep_tests::slow(Duration::from_secs(60)))).unwrap();
     let mut agent = start(node.command(&["agent"]).env("NOTIFY_SOCKET", &socket)).unwrap();
     let mut message = [0_u8; 16];
     let length = systemd.recv(&mut message).unwrap();

@@ -111,7 +111,7 @@ const ECHO: &str = "$SIG{TERM} = sub { exit }; socket(S, 2, 2, 0); bind(S, pack(
 
 /// The health check interval for starting tasks.
 fn often() -> String {
-    format!("{}ms", slow(Duration::from_millis(100)).as_millis())
+    format!("{}ms", skep_tests::paced(Duration::from_millis(100)).as_millis())
 }
 
 /// Makes a service of three tasks that echo at port 9000 of every node, and waits until they do.
@@ -302,7 +302,7 @@ fn connections_outlast_the_removal_of_their_service() {
     let (published, limit) = (node.at(8080), Duration::from_secs(60));
     let open = || lab.switch.inside(move || Ok(TcpStream::connect(published)?)).map_err(|error| error.to_string());
     let mut stream = wait_until(limit, "the port", open);
-    stream.set_read_timeout(Some(limit)).unwrap();
+    stream.set_read_timeout(Some(slow(limit))).unwrap();
     let mut echo = || stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
     echo().unwrap();
     node.skep(&["service", "rm", "echo"]).ok();

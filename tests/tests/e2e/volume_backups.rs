@@ -374,7 +374,7 @@ fn volume_backup_does_not_follow_directory_swapped_for_symlink() {
     }
     let line = repository.local("volume backup --consistency none data");
     let mut backup = node.spawn(&line.split(' ').collect::<Vec<_>>()).unwrap();
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + skep_tests::slow(LIMIT);
     while backup.is_running() && Instant::now() < deadline {
         pairs.iter().for_each(|[a, b]| renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE).unwrap());
         std::thread::sleep(Duration::from_millis(1));

@@ -176,7 +176,7 @@ mod tests {
         set_socket_linger(client.get_ref().0, Some(Duration::ZERO)).unwrap();
         drop(client);
         let writing = write_output(stream::pending(), server, Duration::from_millis(1));
-        timeout(Duration::from_secs(20), writing).await.unwrap().unwrap_err();
+        timeout(skep_test_support::slow(Duration::from_secs(20)), writing).await.unwrap().unwrap_err();
     }
 
     #[test]

@@ -121,7 +121,7 @@ mod tests {
         // A read that was in progress at the drop finishes first.
         let started = Instant::now();
         while is_open(&path) {
-            assert!(started.elapsed() < Duration::from_secs(10), "somebody still reads");
+            assert!(started.elapsed() < skep_test_support::slow(Duration::from_secs(10)), "somebody still reads");
             tokio::task::yield_now().await;
         }
     }

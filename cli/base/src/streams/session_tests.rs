@@ -97,7 +97,7 @@ impl FarEnd for Far {
 async fn remote_session_shuts_down_socket_on_eof_without_exit_frame() {
     let (local, remote) = std::os::unix::net::UnixStream::pair().unwrap();
     remote.shutdown(std::net::Shutdown::Write).unwrap();
-    remote.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    remote.set_read_timeout(Some(skep_test_support::slow(Duration::from_secs(10)))).unwrap();
     let session = Session::remote(local, Arc::new(Far(remote)), false, false).unwrap();
     assert_eq!(AsyncSession::new(session).unwrap().next().await.unwrap(), Some(Output::Ended(9)));
 }

@@ -209,7 +209,11 @@ mod tests {
         drop(lines);
         // Read the rest of the request, then EOF: the client no longer waits for a response.
         let mut request = Vec::new();
-        let end = tokio::time::timeout(Duration::from_secs(20), connection.read_to_end(&mut request)).await;
+        let end = tokio::time::timeout(
+            skep_test_support::slow(Duration::from_secs(20)),
+            connection.read_to_end(&mut request),
+        )
+        .await;
         let end = end.expect("the connection is given up").map_err(|failure| failure.kind());
         assert!(matches!(end, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
     }

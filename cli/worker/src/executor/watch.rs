@@ -133,7 +133,9 @@ mod tests {
         let watched = watcher.watch_directory(directory.path()).unwrap();
         std::fs::write(directory.path().join("state.json.new"), "{}").unwrap();
         std::fs::rename(directory.path().join("state.json.new"), directory.path().join("state.json")).unwrap();
-        tokio::time::timeout(Duration::from_secs(30), watched.wait_for_change()).await.expect("no change was seen");
+        tokio::time::timeout(skep_test_support::slow(Duration::from_secs(30)), watched.wait_for_change())
+            .await
+            .expect("no change was seen");
         drop(watched);
         assert!(watcher.shared.waiting.lock().unwrap().is_empty());
     }

@@ -29,7 +29,9 @@ fn proxy_hands_over_its_listening_sockets_until_it_is_told_to_shut_down() {
     let test = || {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let runtime = Runtime::new().unwrap();
-        let mut client = Client::new(connect_to_control(&runtime, listen(80, &[]).unwrap()), TIMEOUT).unwrap();
+        let mut client =
+            Client::new(connect_to_control(&runtime, listen(80, &[]).unwrap()), skep_test_support::slow(TIMEOUT))
+                .unwrap();
         assert_eq!(listen(80, &[]).unwrap_err().kind(), ErrorKind::AddrInUse);
         listen(80, &client.listeners().unwrap()).unwrap();
         assert!(!client.status().unwrap().retired);
@@ -54,8 +56,8 @@ fn unknown_proxy_control_request_keeps_connection_open() {
 #[test]
 fn proxy_control_responses_are_bounded_in_size_and_time() {
     for (response, timeout, expected) in [
-        ([1, 0, 255, 0, 0, 0], TIMEOUT, ErrorKind::InvalidData),
-        ([2, 0, 0, 0, 0, 0], TIMEOUT, ErrorKind::InvalidData),
+        ([1, 0, 255, 0, 0, 0], skep_test_support::slow(TIMEOUT), ErrorKind::InvalidData),
+        ([2, 0, 0, 0, 0, 0], skep_test_support::slow(TIMEOUT), ErrorKind::InvalidData),
         ([1, 0, 0, 0, 0, 9], Duration::from_millis(10), ErrorKind::TimedOut),
     ] {
         let (near, mut far) = UnixStream::pair().unwrap();

@@ -171,7 +171,7 @@ pub(crate) async fn echo(name: &'static str) -> SocketAddr {
 
 /// Fails instead of hanging.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(60), future).await.expect("timed out")
+    tokio::time::timeout(skep_test_support::slow(Duration::from_secs(60)), future).await.expect("timed out")
 }
 
 /// The proxy's next connection, and the head of its first request.

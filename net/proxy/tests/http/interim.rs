@@ -16,7 +16,7 @@ const HINTS: &str = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n";
 pub(crate) fn freeze_time() -> std::sync::mpsc::Sender<()> {
     let (guard, dropped) = std::sync::mpsc::channel();
     tokio::time::pause();
-    tokio::task::spawn_blocking(move || dropped.recv_timeout(Duration::from_secs(60)));
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(skep_test_support::slow(Duration::from_secs(60))));
     guard
 }
 

@@ -1,5 +1,7 @@
 //! Tests of the DNS server over real sockets.
 
+use skep_test_support::slow;
+
 use super::super::records::{self, RecordFile};
 use super::super::stream::OUTGOING_MAX;
 use super::*;
@@ -71,7 +73,7 @@ fn ask_udp(to: SocketAddr, name: &str) -> Message {
 
 fn ask_udp_for(to: SocketAddr, name: &str, kind: RecordType) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    socket.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
     socket.send_to(&question_for(name, kind), to).unwrap();
     let mut buffer = [0; 4096];
     let length = socket.recv(&mut buffer).unwrap();
@@ -208,7 +210,7 @@ fn dns_server_answers_tcp_client_after_half_close() {
         stream.write_all(&bytes).unwrap();
     }
     stream.shutdown(std::net::Shutdown::Write).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    stream.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
     let mut responses = Vec::new();
     stream.read_to_end(&mut responses).unwrap();
     let first = usize::from(u16::from_be_bytes([responses[0], responses[1]])) + 2;

@@ -15,7 +15,7 @@ fn existing_udp_flow_reaches_newly_published_port() {
         let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
         host.net.connect(&container(&host, 1, "bridge")).unwrap();
         let client = in_namespace(&outside.path, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap()).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        client.set_read_timeout(Some(skep_test_support::slow(Duration::from_secs(30)))).unwrap();
         client.send_to(b"early", (Ipv4Addr::new(192, 0, 2, 1), 9999)).unwrap();
         let mut intent = container(&host, 2, "bridge");
         let port = PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) };

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use skep_net::{DnsPorts, in_namespace};
+use skep_test_support::slow;
 use socket2::SockRef;
 
 use crate::common::{Machine, container, id, inside, on_a_host};
@@ -34,7 +35,7 @@ fn exchange(namespace: &Path) {
             [(RESOLVER, PORTS.udp), (Ipv4Addr::UNSPECIFIED, 0)].map(|at| UdpSocket::bind(at).unwrap());
         client.connect((RESOLVER, 53)).unwrap();
         for socket in [&server, &client] {
-            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.set_read_timeout(Some(slow(LIMIT))).unwrap();
         }
         // The checksum is computed and verified only for a datagram that is sent in parts.
         SockRef::from(&client).send_with_flags(b"in parts: ", nix::libc::MSG_MORE).unwrap();
@@ -47,8 +48,8 @@ fn exchange(namespace: &Path) {
             assert_eq!(client.recv(&mut octets).unwrap(), 6);
         }
         let listener = TcpListener::bind((RESOLVER, PORTS.tcp)).unwrap();
-        let _stream = TcpStream::connect_timeout(&(RESOLVER, 53).into(), LIMIT).unwrap();
-        SockRef::from(&listener).set_read_timeout(Some(LIMIT)).unwrap();
+        let _stream = TcpStream::connect_timeout(&(RESOLVER, 53).into(), slow(LIMIT)).unwrap();
+        SockRef::from(&listener).set_read_timeout(Some(slow(LIMIT))).unwrap();
         listener.accept().unwrap();
     })
     .unwrap();

@@ -16,6 +16,7 @@ use skep_net::{
     EndpointIntent, Net, NetPaths, NetworkRef, PortMapping, PortProtocol, Sandbox, SandboxId, SandboxIntent,
     in_namespace,
 };
+use skep_test_support::slow;
 
 /// Runs a test body on an isolated host.
 pub(crate) fn on_a_host(body: impl FnOnce() + Send + 'static) {
@@ -175,7 +176,7 @@ impl Server {
 pub(crate) fn tcp_request(address: impl Into<IpAddr>, port: u16) -> std::io::Result<String> {
     let target = SocketAddr::new(address.into(), port);
     let mut stream = TcpStream::connect_timeout(&target, Duration::from_secs(3))?;
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    stream.set_read_timeout(Some(slow(Duration::from_secs(30))))?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
     Ok(response)
@@ -190,7 +191,7 @@ pub(crate) fn tcp_request_in(path: &Path, address: impl Into<IpAddr>, port: u16)
 /// Retries until there is a response: a link's carrier and a bridge's port take a moment to come up.
 pub(crate) fn tcp_request_with_retries(path: Option<&Path>, address: impl Into<IpAddr>, port: u16) -> String {
     let address = address.into();
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + slow(Duration::from_secs(60));
     loop {
         let response = match path {
             Some(path) => tcp_request_in(path, address, port),
@@ -207,7 +208,7 @@ pub(crate) fn tcp_request_with_retries(path: Option<&Path>, address: impl Into<I
 /// Waits until no container link is left in the calling thread's namespace. The kernel removes them asynchronously with their namespaces.
 #[track_caller]
 pub(crate) fn until_links_are_gone() {
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + slow(Duration::from_secs(60));
     loop {
         let links = run("ip", &["-br", "link"]);
         if !links.contains("skv") {
@@ -276,7 +277,7 @@ pub(crate) struct Listener(UdpSocket);
 impl Listener {
     pub(crate) fn start(path: &Path) -> Self {
         let socket = in_namespace(path, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, LISTENER)).unwrap()).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        socket.set_read_timeout(Some(slow(Duration::from_secs(30)))).unwrap();
         Self(socket)
     }
 

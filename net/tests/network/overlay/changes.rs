@@ -14,6 +14,7 @@ use skep_net::dns::records;
 use skep_net::{
     Balance, Net, NodeIntent, OverlayEndpoint, PortProtocol, PublishedPort, ServiceId, ServiceIntent, in_namespace,
 };
+use skep_test_support::slow;
 
 use super::{
     APP, INGRESS, Node, TASKS, Task, app, apply, connect, connect_task, intent, leave_quietly, network, running, wire,
@@ -151,7 +152,7 @@ fn task_connect_and_disconnect_update_only_that_tasks_rules() {
         let detach = || {
             node.run(|net| net.disconnect(&id(new.number))).unwrap();
             // The kernel removes the task's links asynchronously, with its namespace.
-            let end = Instant::now() + Duration::from_secs(60);
+            let end = Instant::now() + slow(Duration::from_secs(60));
             while links() != baseline {
                 assert!(Instant::now() < end, "its links stay");
                 std::thread::sleep(Duration::from_millis(10));
@@ -453,7 +454,7 @@ fn immediately_readded_backend_keeps_its_new_connections() {
             apply_here(&[]);
             apply_here(&TASKS[1..]);
             let mut stream = in_namespace(&client.namespace, || TcpStream::connect((app(2), 99)).unwrap()).unwrap();
-            stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            stream.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
             let (mut accepted, _) = listener.accept().unwrap();
             // Give any pending flush of the old connections time to run.
             std::thread::sleep(Duration::from_millis(50));

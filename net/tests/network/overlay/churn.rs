@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use skep_net::{PublishedPort, in_namespace};
+use skep_test_support::slow;
 use socket2::{Domain, Socket, Type};
 
 use super::{APP, INGRESS, TASKS, Task, app, apply, connect, intent, leave_quietly, network, running, serve};
@@ -27,8 +28,8 @@ fn try_from(port: u16, target: SocketAddr) -> io::Result<String> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
-    socket.connect_timeout(&target.into(), TIMEOUT)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.connect_timeout(&target.into(), slow(TIMEOUT))?;
+    socket.set_read_timeout(Some(slow(TIMEOUT)))?;
     let mut response = String::new();
     TcpStream::from(socket).read_to_string(&mut response)?;
     Ok(response)
@@ -99,7 +100,7 @@ fn no_mesh_connection_is_lost_during_rule_changes() {
             for node in nodes.iter().cycle().take_while(|_| !changes.is_finished()) {
                 let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
                 socket.set_linger(Some(Duration::ZERO)).unwrap();
-                socket.connect_timeout(&SocketAddr::from((node.address, 8080)).into(), TIMEOUT).unwrap();
+                socket.connect_timeout(&SocketAddr::from((node.address, 8080)).into(), slow(TIMEOUT)).unwrap();
                 drop(socket);
                 listeners.iter().for_each(|listener| drop(listener.accept()));
             }

@@ -53,7 +53,7 @@ fn mesh_client_can_use_one_source_port_with_several_nodes() {
         });
         for mut stream in &streams {
             let mut response = String::new();
-            stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+            stream.set_read_timeout(Some(skep_test_support::slow(Duration::from_secs(10)))).unwrap();
             stream.read_to_string(&mut response).unwrap();
             assert_eq!(response, "web1 192.0.2.1");
         }

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use skep_net::{Backend, Balance, PortProtocol, PublishedPort, ServiceIntent, in_namespace};
+use skep_test_support::slow;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{APP, TASKS, app, apply, connect, half_each, intent, leave_quietly, running, serve, spread};
@@ -90,7 +91,7 @@ fn connections_survive_change_of_service_balancing_method() {
                 open.push((TcpStream::connect((node.address, 8080)).unwrap(), listener.accept().unwrap().0));
             }
             for (mut from, mut to) in open.iter().flat_map(|(client, server)| [(client, server), (server, client)]) {
-                to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                to.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
                 let passed = from.write_all(b"?").and_then(|()| to.read_exact(&mut [0]));
                 assert!(passed.is_ok(), "after change {number}, {from:?}: {passed:?}");
             }
@@ -133,7 +134,7 @@ fn service_connection_survives_out_of_window_segment() {
             let length = raw.recv(&mut accepted).unwrap();
             raw.send_to(&stray_segment(&accepted[..length]), (address, 0)).unwrap();
             for (mut from, mut to) in [(&stream, &server), (&server, &stream)] {
-                to.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+                to.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
                 from.write_all(b"?").and_then(|()| to.read_exact(&mut [0])).unwrap();
             }
         }
@@ -154,7 +155,7 @@ fn mesh_connections_are_reset_after_node_leaves() {
         let _listener = in_namespace(&tasks[0].namespace, listen).unwrap();
         let mut stream = TcpStream::connect((nodes[1].address, 8080)).unwrap();
         leave_quietly(&nodes);
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        stream.set_read_timeout(Some(slow(Duration::from_secs(20)))).unwrap();
         let result = stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0]));
         assert_eq!(result.unwrap_err().kind(), ErrorKind::ConnectionReset);
     });

@@ -568,7 +568,7 @@ fn existing_udp_flow_reaches_newly_published_mesh_port() {
         let (length, peer) = received.expect("what is sent arrives");
         assert_eq!(&octets[..length], b"hello");
         server.send_to(b"answer", peer).unwrap();
-        client.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        client.set_read_timeout(Some(skep_test_support::slow(Duration::from_secs(10)))).unwrap();
         // An error for the first datagram may arrive before the reply.
         let reply = (0..3).find_map(|_| client.recv_from(&mut octets).ok());
         assert_eq!(

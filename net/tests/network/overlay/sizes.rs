@@ -76,7 +76,7 @@ fn path_mtu_discovery_works_through_the_routing_mesh() {
             in_namespace(&tasks[0].namespace, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80)).unwrap()).unwrap();
         let is_stuck = |address: &IpAddr| {
             let mut client = in_namespace(&outside.path, || TcpStream::connect((*address, 8080)).unwrap()).unwrap();
-            client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            client.set_read_timeout(Some(skep_test_support::slow(Duration::from_secs(20)))).unwrap();
             listener.accept().unwrap().0.write_all(&[7; LENGTH]).unwrap();
             client.read_exact(&mut [0; LENGTH]).is_err()
         };

@@ -427,8 +427,10 @@ fn init(version: &str) -> String {
 
 /// Runs the machine's tests, reports, and powers off.
 fn test_script() -> String {
+    // Emulation needs 8, unless the host itself is slower.
+    let factor = skep_tests::slow(Duration::from_secs(2)).as_secs().max(8);
     format!(
-        "export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW=8 {IN_VM}=yes RUST_BACKTRACE=0\n\
+        "export SKEP_BIN=/usr/bin/skep SKEP_TEST_SLOW={factor} {IN_VM}=yes RUST_BACKTRACE=0\n\
          [ ! -d /images ] || export {PREPARED}=/images\n\
          result=0\n. /tests/$machine.sh\n\
          echo; echo \"the machine was up for $(cut -d' ' -f1 /proc/uptime) seconds\"\n\
@@ -511,10 +513,10 @@ fn boot(
     let finished = Arc::new(AtomicBool::new(false));
     let watched = Arc::clone(&finished);
     thread::spawn(move || {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + skep_tests::slow(LIMIT);
         while !watched.load(Ordering::Relaxed) {
             if Instant::now() > deadline {
-                println!("the virtual machine takes longer than {LIMIT:?}: switched off");
+                println!("the virtual machine takes longer than {:?}: switched off", skep_tests::slow(LIMIT));
                 nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).ok();
                 return;
             }

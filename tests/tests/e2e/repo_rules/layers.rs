@@ -35,7 +35,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("cli/dashboard", "api engine image runtime"),
     ("cli", "api client common compose dashboard engine http image net runtime"),
     ("tests/support", ""),
-    ("tests", ""),
+    ("tests", "test-support"),
 ];
 
 fn manifest(member: &str) -> toml::Value {

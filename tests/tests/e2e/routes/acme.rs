@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_tests::{Lab, Node, slow, swarm, wait_until};
+use skep_tests::{Lab, Node, paced, swarm, wait_until};
 
 use super::fixture::{DAY, LIMIT, Site, route_field, skep, wait_proxies, wait_route_error};
 
@@ -54,7 +54,7 @@ fn acme_certificate_is_renewed_before_it_expires() {
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.create("shop", "--route shop.example.com:80");
     swarm::wait_running(one, "shop", 1);
-    let pebble = site.start_acme(slow(Duration::from_secs(60)));
+    let pebble = site.start_acme(paced(Duration::from_secs(60)));
     site.wait(one, URL, 200);
     // curl verifies each time, so an expired certificate fails the test.
     let serial = || site.certificate_field(one, URL, "Serial Number");
