@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use prost::Message;
+use skep_test_support::slow;
 
 use super::*;
 use crate::env::{ManualClock, SystemRng};
@@ -44,7 +45,7 @@ async fn reconciler_splits_large_transaction_and_drops_single_change_over_size_l
     let running = tokio::spawn(run_reconciler(Counter, store.clone(), AgentEnv::system(), pace, cancel.clone()));
     let mut watch = store.watch();
     let others = |view: &Arc<View>| view.nodes().values().skip(1).all(|n| n.data_path_addr.len() == 3);
-    tokio::time::timeout(Duration::from_secs(20), watch.wait_for(others)).await.unwrap().unwrap();
+    tokio::time::timeout(slow(Duration::from_secs(20)), watch.wait_for(others)).await.unwrap().unwrap();
     assert!(store.view().nodes().values().next().unwrap().data_path_addr.is_empty());
     cancel.cancel();
     running.await.unwrap();
@@ -112,10 +113,10 @@ async fn reconciler_loop_converges_despite_write_conflicts() {
             watch.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), done).await.unwrap();
+    tokio::time::timeout(slow(Duration::from_secs(20)), done).await.unwrap();
     cancel.cancel();
     for each in loops {
-        tokio::time::timeout(Duration::from_secs(20), each).await.unwrap().unwrap();
+        tokio::time::timeout(slow(Duration::from_secs(20)), each).await.unwrap().unwrap();
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use futures::FutureExt;
 use skep_common::ErrorKind;
+use skep_test_support::slow;
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
@@ -341,7 +342,7 @@ async fn waiting_for_the_allocation_lock_ends_when_leadership_is_lost() {
     assert!(futures::poll!(&mut abandoned).is_pending());
     drop(abandoned);
     control.stop.cancel();
-    let response = tokio::time::timeout(std::time::Duration::from_secs(60), waiting).await.expect("deadlock");
+    let response = tokio::time::timeout(slow(std::time::Duration::from_secs(60)), waiting).await.expect("deadlock");
     assert_eq!(response.unwrap_err().kind(), ErrorKind::NoQuorum);
 }
 
@@ -368,7 +369,7 @@ async fn cancelled_write_batch_does_not_deadlock_on_write_and_allocation_locks()
     let calls = futures::future::try_join_all([latecomer, waiting, member]);
     tokio::select! {
         () = resolver => unreachable!("the resolver never returns"),
-        responses = tokio::time::timeout(std::time::Duration::from_secs(60), calls) => {
+        responses = tokio::time::timeout(slow(std::time::Duration::from_secs(60)), calls) => {
             responses.expect("deadlock").unwrap();
         }
     }

@@ -32,7 +32,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(90), poll).await.expect(description);
+    tokio::time::timeout(skep_test_support::slow(Duration::from_secs(90)), poll).await.expect(description);
 }
 
 /// Starts managers, of which the first leads.

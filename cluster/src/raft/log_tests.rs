@@ -345,7 +345,7 @@ fn raft_log_write_succeeds_while_blocking_pool_is_exhausted() {
             log.write_and_publish_record(Record::Append(vec![entry(0)])).await?;
             log.reserve_space(2 << 20).await
         };
-        clock.timeout(std::time::Duration::from_secs(60), writing).await.unwrap().unwrap();
+        clock.timeout(skep_test_support::slow(std::time::Duration::from_secs(60)), writing).await.unwrap().unwrap();
         assert!(!stopping.is_finished());
         end.send(()).unwrap();
     });

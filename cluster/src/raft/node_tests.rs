@@ -140,12 +140,18 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
 impl TestMember {
     async fn wait_for_leadership(&self) {
         let mut leadership = self.node.leadership();
-        tokio::time::timeout(LIMIT, leadership.wait_for(|now| now.leading)).await.unwrap().unwrap();
+        tokio::time::timeout(skep_test_support::slow(LIMIT), leadership.wait_for(|now| now.leading))
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     async fn has_tasks(&self, count: usize) {
         let mut views = self.node.watch();
-        tokio::time::timeout(LIMIT, views.wait_for(|view| view.tasks().len() == count)).await.unwrap().unwrap();
+        tokio::time::timeout(skep_test_support::slow(LIMIT), views.wait_for(|view| view.tasks().len() == count))
+            .await
+            .unwrap()
+            .unwrap();
     }
 
     async fn write(&self, ids: std::ops::Range<u32>) {
@@ -159,7 +165,7 @@ impl TestMember {
         self.stop.cancel();
         self.node.shutdown().await;
         // Once the server has exited, its address is free.
-        tokio::time::timeout(LIMIT, self.served).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(skep_test_support::slow(LIMIT), self.served).await.unwrap().unwrap().unwrap();
     }
 }
 
@@ -385,7 +391,7 @@ async fn new_raft_leader_is_elected_after_leader_stops() {
             }
         }
     };
-    tokio::time::timeout(LIMIT, written).await.unwrap();
+    tokio::time::timeout(skep_test_support::slow(LIMIT), written).await.unwrap();
     second.has_tasks(11).await;
     third.has_tasks(11).await;
     second.stop().await;
@@ -484,7 +490,7 @@ async fn restarted_leader_has_full_state_after_committing_new_entry() {
 
     second.takes_nothing.store(false, Ordering::Relaxed);
     let entry = async { while first.node.propose(Vec::new()).await.is_err() {} };
-    tokio::time::timeout(LIMIT, entry).await.unwrap();
+    tokio::time::timeout(skep_test_support::slow(LIMIT), entry).await.unwrap();
     assert_eq!(first.node.view().tasks().len(), 50);
     first.stop().await;
     second.stop().await;
@@ -514,7 +520,7 @@ async fn schema_level_is_raised_and_outdated_raft_member_is_rejected() {
     assert_eq!(first.node.level(), 0);
     let old = Node { node_id: "d".into(), addr: first.node.settings.addr.clone() };
     let stop = CancellationToken::new();
-    tokio::time::timeout(LIMIT, first.node.run_schema_version_upgrade(&stop)).await.unwrap();
+    tokio::time::timeout(skep_test_support::slow(LIMIT), first.node.run_schema_version_upgrade(&stop)).await.unwrap();
     assert_eq!(first.node.level(), LEVEL);
     let refused = first.node.add_member_with_schema_version(5, old, LEVEL - 1).await.unwrap_err();
     assert!(matches!(refused, MembershipError::Outdated), "{refused}");
@@ -573,7 +579,7 @@ async fn new_raft_member_does_not_vote_until_caught_up() {
     let adding = tokio::spawn(async move { node.add_member(5, target).await });
     let mut metrics = first.node.raft.metrics();
     let is_member = |now: &RaftMetrics<RaftId, Node>| members(now).iter().any(|member| member.raft_id == 5);
-    tokio::time::timeout(LIMIT, metrics.wait_for(is_member)).await.unwrap().unwrap();
+    tokio::time::timeout(skep_test_support::slow(LIMIT), metrics.wait_for(is_member)).await.unwrap().unwrap();
     // The sole voter is a majority; an unresponsive second voter would block these writes.
     first.write(0..20).await;
     let votes = |id| first.node.members().iter().any(|member| member.raft_id == id && member.voter);
@@ -628,7 +634,8 @@ async fn member_with_log_of_another_raft_cluster_is_rejected_as_removed() {
     }
     old.write(0..10).await;
     let node = Node { node_id: "b".into(), addr: old.node.settings.addr.clone() };
-    let added = tokio::time::timeout(LIMIT, new.node.add_member(old.node.id(), node)).await.unwrap();
+    let added =
+        tokio::time::timeout(skep_test_support::slow(LIMIT), new.node.add_member(old.node.id(), node)).await.unwrap();
     assert!(matches!(added, Err(MembershipError::Removed)), "{added:?}");
     assert_eq!(new.node.members().len(), 1);
     new.write(0..1).await;

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use skep_test_support::slow;
+
 use crate::Error;
 use crate::api::{
     Annotations, ClusterSpec, ContainerSpec, CreateServiceRequest, GetClusterRequest, GetServiceRequest, InfoRequest,
@@ -157,7 +159,7 @@ impl TestNode {
         if let Some(running) = self.running.take() {
             // Running tasks stop a little later, and only then release the lock and the port. Wait on a separate thread: code inside a
             // runtime may not block on another runtime's shutdown.
-            std::thread::spawn(move || running.runtime.shutdown_timeout(LIMIT)).join().unwrap();
+            std::thread::spawn(move || running.runtime.shutdown_timeout(slow(LIMIT))).join().unwrap();
         }
         // The Raft log's thread does not belong to the runtime.
         std::thread::sleep(Duration::from_millis(300));
@@ -167,7 +169,7 @@ impl TestNode {
     pub(crate) async fn stop(&mut self) -> Result<(), NodeError> {
         let Some(running) = self.running.take() else { return Ok(()) };
         running.stop.cancel();
-        let result = tokio::time::timeout(LIMIT, running.task).await.unwrap().unwrap();
+        let result = tokio::time::timeout(slow(LIMIT), running.task).await.unwrap().unwrap();
         running.runtime.shutdown_background();
         result
     }
@@ -175,7 +177,7 @@ impl TestNode {
     /// Waits until the agent exits by itself.
     pub(crate) async fn ended(&mut self) -> Result<(), NodeError> {
         let running = self.running.take().unwrap();
-        let result = tokio::time::timeout(LIMIT, running.task).await.unwrap().unwrap();
+        let result = tokio::time::timeout(slow(LIMIT), running.task).await.unwrap().unwrap();
         running.runtime.shutdown_background();
         result
     }
@@ -286,7 +288,7 @@ where
         if let Some(value) = poll().await {
             return value;
         }
-        assert!(started.elapsed() < LIMIT, "{description} did not come");
+        assert!(started.elapsed() < slow(LIMIT), "{description} did not come");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of malformed messages, frames and non-TLS input: each is rejected and logged once, and other clients are still
 //! served.
 
+use skep_test_support::slow;
+
 use crate::api::{CreateNetworkRequest, NetworkSpec};
 use crate::env::AgentEnv;
 use crate::node::socket_path;
@@ -42,7 +44,7 @@ async fn send(channel: &Channel, method: &str, body: Vec<u8>) -> Code {
     let request = tonic::codegen::http::Request::post(format!("https://manager/skep.v1.{method}"));
     let request = request.header("content-type", "application/grpc");
     let request = request.body(tonic::body::Body::new(Full::new(Bytes::from(body)))).unwrap();
-    let response = timeout(LIMIT, channel.clone().oneshot(request)).await.unwrap().unwrap();
+    let response = timeout(slow(LIMIT), channel.clone().oneshot(request)).await.unwrap().unwrap();
     Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
 }
 
@@ -50,7 +52,7 @@ async fn send(channel: &Channel, method: &str, body: Vec<u8>) -> Code {
 async fn babble(mut stream: impl AsyncRead + AsyncWrite + Unpin, chunks: &[&[u8]]) {
     let _ = stream.write_all(&chunks.concat()).await;
     let _ = stream.shutdown().await;
-    let _ = timeout(LIMIT, stream.read_to_end(&mut Vec::new())).await.unwrap();
+    let _ = timeout(slow(LIMIT), stream.read_to_end(&mut Vec::new())).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

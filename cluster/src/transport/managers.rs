@@ -337,6 +337,6 @@ mod tests {
             });
         }
         drop(done);
-        (0..2).for_each(|_| ends.recv_timeout(std::time::Duration::from_secs(120)).unwrap());
+        (0..2).for_each(|_| ends.recv_timeout(skep_test_support::slow(std::time::Duration::from_secs(120))).unwrap());
     }
 }
