@@ -21,6 +21,8 @@ unexport SKEP_GOLDEN
 endif
 # With RUST_BACKTRACE set, each error value would capture a backtrace, which takes a static binary half a second. Panics keep theirs.
 export RUST_LIB_BACKTRACE ?= 0
+# Where xterm.js is unpacked for the dashboard. `make SKEP_BUILD_XTERM=` builds without it, as plain cargo does.
+export SKEP_BUILD_XTERM := $(TARGET)/tools/xterm
 BUILD := $(CARGO) build --locked --release
 # The demo, the tests and the lints share one compilation: see .ci/rustc. Only `make check` insists on clippy.
 LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/rustc")
@@ -38,12 +40,12 @@ E2E := $(RUN_TESTS) --workspace --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
 PARTS := host clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
 SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
-	cli/dashboard/vendor/update \
+	cli/dashboard/xterm/fetch \
 	cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/*.sh tests/server/server tests/vagrant/{host,make-box}
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler deps deps-all deps-bench build client dist sign repository man demo sim sim-managers sim-lineage sim-releases compiled unit e2e test test-all test-vm fuzz check \
+.PHONY: help compiler xterm deps deps-all deps-bench build client dist sign repository man demo sim sim-managers sim-lineage sim-releases compiled unit e2e test test-all test-vm fuzz check \
 	test-vagrant audit bench apparmor-profile clean $(PARTS:%=test-all-%)
 .NOTPARALLEL:
 
@@ -53,16 +55,22 @@ help: ## this list
 compiler:
 	@.ci/deps compiler
 
-deps: compiler ## unpack what `make check` and `make test` need below target/
+xterm: compiler
+ifneq ($(SKEP_BUILD_XTERM),)
+	@cmp -s {cli/dashboard/xterm,"$(SKEP_BUILD_XTERM)"}/packages.txt || \
+		{ .ci/deps xterm && $(TOOLS) cli/dashboard/xterm/fetch "$(SKEP_BUILD_XTERM)"; }
+endif
+
+deps: xterm ## unpack what `make check` and `make test` need below target/
 	@.ci/deps test
 
-deps-all: compiler
+deps-all: xterm
 	@.ci/deps all
 
-deps-bench: compiler ## the same for `make bench`
+deps-bench: xterm ## the same for `make bench`
 	@.ci/deps bench
 
-build: compiler ## a static binary, without link-time optimisation
+build: xterm ## a static binary, without link-time optimisation
 	$(BUILD) -p skep-cli
 	@ls -l "$(RELEASE)"
 
@@ -72,7 +80,7 @@ client: ## skep-client, which runs swarm commands over SSH; for Linux or macOS, 
 	$(BUILD) -p skep-client --target $(HOST_TRIPLE)
 	@ls -l "$(TARGET)/$(HOST_TRIPLE)/release/skep-client"
 
-dist: compiler ## deb, rpm, tarball, SBOM and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
+dist: xterm ## deb, rpm, tarball, SBOM and checksums in target/packages; for one architecture: make dist ARCHES=x86_64
 	@.ci/deps dist
 	$(TOOLS) cli/packaging/dist
 
@@ -89,7 +97,7 @@ repository: ## add the signed release to a static apt and dnf repository: make r
 man: build ## a manual page for each command, in target/man
 	"$(RELEASE)" man "$(TARGET)/man"
 
-demo: compiler ## three nodes, a registry and the tutorial, on this machine; with an installed skep: make demo SKEP_BIN=/usr/bin/skep
+demo: xterm ## three nodes, a registry and the tutorial, on this machine; with an installed skep: make demo SKEP_BIN=/usr/bin/skep
 	@.ci/deps demo
 	$(COMPILE) --bin skep-demo $(BINARY_UNDER_TEST)
 	$(TOOLS) "$(QUICK)/skep-demo"
@@ -108,7 +116,7 @@ sim-lineage: ## random operator actions lose and mix up no volume data: make sim
 sim-releases: ## releases fail at every stage while tasks, nodes and leaders die: make sim-releases SEED=1 SEEDS=500
 	SKEP_RELEASES_SEED=$(or $(SEED),1) SKEP_RELEASES_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::releases::random
 
-compiled: compiler
+compiled: xterm
 	$(COMPILE) $(EVERYTHING)
 	$(COMPILE) --test e2e --test missing_modules
 
@@ -140,6 +148,7 @@ test-all-host: deps-all compiled
 
 test-all-clients: deps-all compiled
 	SKEP_TEST_ALL=1 $(TOOLS) $(E2E) ::extended:: --skip upgrade::extended:: --skip packages::extended::
+	$(MAKE) e2e EXTENDED=1 SKEP_BUILD_XTERM= TEST=shell_tab
 
 test-all-macos: compiler
 	@.ci/deps macos
@@ -178,19 +187,18 @@ test-vagrant: deps-all ## three machines from vagrant/ run the tutorial; on Cent
 test-vm: deps compiled ## virtual machines by name, or tests in one: make test-vm ONLY="ipvs network::"
 	$(TOOLS) $(VM) $(or $(ONLY),networks ipvs mixed balancer containers smoke modules reboots cgroup-v1 labels)
 
-fuzz: ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
+fuzz: xterm ## hostile messages, documents and archives for what reads them, as in the tests but many more: make fuzz CASES=1000000
 	PROPTEST_CASES=$(or $(CASES),100000) $(LINTED) $(CARGO) test --locked --workspace --profile quick \
 		--lib -- hostile fuzz_tests no_archive no_bytes tests::properties
 
 NODE_LINTERS := $(TARGET)/tools/lint/node_modules
-check: ## format, lints of Rust, shell, Python and JavaScript, the dashboard's types, documentation; changes nothing
+check: xterm ## format, lints of Rust, shell, Python and JavaScript, the dashboard's types, documentation; changes nothing
 	$(CARGO) fmt --all --check
 	@.ci/deps check
 	$(TOOLS) shellcheck $(SCRIPTS)
 	$(TOOLS) pyflakes3 tests/clients
 	NODE_PATH="$(NODE_LINTERS)" $(TOOLS) "$(NODE_LINTERS)/.bin/eslint" --max-warnings 0 -c tests/lint/eslint.config.js cli/dashboard tests
-	$(TOOLS) "$(NODE_LINTERS)/.bin/tsc" -p cli/dashboard
-	cd cli/dashboard/vendor && sha256sum --check --quiet SHA256SUMS
+	$(TOOLS) "$(NODE_LINTERS)/.bin/tsc" -p cli/dashboard --typeRoots "$(SKEP_BUILD_XTERM)"
 	clippy-driver --version
 	@$(MAKE) --no-print-directory compiled
 	@{ $(COMPILE) -q --message-format json $(EVERYTHING); $(COMPILE) -q --message-format json --test e2e --test missing_modules; } \

@@ -24,7 +24,8 @@ def bundled_c:
 
 # The npm packages that the dashboard embeds. Each hash is that of the package's archive.
 def bundled_javascript:
-    select(.name == "skep-dashboard") | $vendored[0][] | library(.name; .version; .license)
+    select(.name == "skep-dashboard") | $npm | split("\n")[] | capture("(?<name>.+) (?<version>.+) (?<license>.+) (?<sha512>.+)")
+    | library(.name; .version; .license)
     + {purl: "pkg:npm/\(.name | sub("@"; "%40"))@\(.version | @uri)", hashes: [{alg: "SHA-512", content: .sha512}]};
 
 def bundled: bundled_c, bundled_javascript;

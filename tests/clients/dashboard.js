@@ -42,12 +42,19 @@ async function main() {
     if (process.argv[3] !== "stale")
       page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
     await page.goto(address.href);
-    await { volumes, routes, stack, stale, changes }[process.argv[3]]();
+    await { volumes, routes, stack, stale, changes, shell }[process.argv[3]]();
     assert.deepStrictEqual(errors, []);
   } finally {
     await browser.close();
   }
   console.log("ok");
+}
+
+async function shell() {
+  await page.evaluate(() => (location.hash = "#/services"));
+  for (const link of ["web", "web.1", "Shell"]) await press(link);
+  if (process.env.SKEP_BUILD_XTERM) return seen("Connected");
+  await seen(`skep service exec -it ${page.url().match(/tasks\/(\w+)/)[1]} sh`, "make build");
 }
 
 // The service `db` has left its data on node1, and a backup has failed with markup in its error.

@@ -4,7 +4,6 @@ const { configs } = require("@eslint/js");
 const globals = require("globals");
 
 module.exports = [
-  { ignores: ["cli/dashboard/vendor/"] },
   configs.recommended,
   { rules: { eqeqeq: ["error", "smart"], "prefer-const": ["error", { destructuring: "all" }] } },
   {

@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 type Asset = (&'static str, &'static str, &'static [u8]);
 
 macro_rules! assets {
-    ($($address:literal $kind:ident $file:literal,)+) => {
-        &[$(($address, $kind, include_bytes!(concat!("../assets/", $file)))),+]
+    ($directory:expr; $($address:literal $kind:ident $file:literal,)+) => {
+        &[$(($address, $kind, include_bytes!(concat!($directory, "/", $file)))),+]
     };
 }
 
@@ -18,6 +18,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 static ASSETS: &[Asset] = assets! {
+    "../assets";
     "/" HTML "index.html",
     "/icon.svg" IMAGE "icon.svg",
     "/style.css" STYLE "style.css",
@@ -48,14 +49,20 @@ static ASSETS: &[Asset] = assets! {
 };
 
 /// xterm.js, which the page loads when a shell opens.
-static VENDORED: &[Asset] = assets! {
-    "/vendor/addon-fit.mjs" SCRIPT "../vendor/addon-fit/addon-fit.mjs",
-    "/vendor/xterm.css" STYLE "../vendor/xterm/xterm.css",
-    "/vendor/xterm.mjs" SCRIPT "../vendor/xterm/xterm.mjs",
+#[cfg(xterm)]
+static TERMINAL: &[Asset] = assets! {
+    env!("SKEP_BUILD_XTERM");
+    "/vendor/addon-fit.mjs" SCRIPT "@xterm/addon-fit/lib/addon-fit.mjs",
+    "/vendor/xterm.css" STYLE "@xterm/xterm/css/xterm.css",
+    "/vendor/xterm.mjs" SCRIPT "@xterm/xterm/lib/xterm.mjs",
 };
 
+/// Without xterm.js, this takes precedence over the page that would load it.
+#[cfg(not(xterm))]
+static TERMINAL: &[Asset] = assets! { "../assets"; "/shell.js" SCRIPT "shell-unavailable.js", };
+
 fn find_asset(path: &str) -> Option<&'static Asset> {
-    ASSETS.iter().chain(VENDORED).find(|(asset_path, ..)| *asset_path == path)
+    TERMINAL.iter().chain(ASSETS).find(|(asset_path, ..)| *asset_path == path)
 }
 
 /// Whether a static file exists at this URL path.
@@ -89,7 +96,8 @@ mod tests {
         for (path, _, content) in ASSETS {
             for before in ["\"./", "from \"/", "src=\"/", "href=\"/", "href: \"/"] {
                 for name in named(text(content), before) {
-                    assert!(is_asset_path(&format!("/{name}")), "{path} loads {name}");
+                    let is_omitted = cfg!(not(xterm)) && name.starts_with("vendor/");
+                    assert_eq!(is_asset_path(&format!("/{name}")), !is_omitted, "{path} loads {name}");
                     loaded += 1;
                 }
             }

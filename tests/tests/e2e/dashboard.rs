@@ -52,6 +52,27 @@ fn wait_for_body(node: &Node, address: &str, path: &str, expected: &str) -> Stri
     })
 }
 
+/// `make test-all` runs the tests of the Shell tab with both kinds of binary.
+fn is_built_with_xterm() -> bool {
+    std::env::var_os("SKEP_BUILD_XTERM").is_some_and(|directory| !directory.is_empty())
+}
+
+#[test]
+fn shell_tab_is_served_with_xterm_or_with_the_exec_command() {
+    let lab = with_web();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let (status, text) = if is_built_with_xterm() { ("200", "./terminal.js") } else { ("404", "skep service exec") };
+    for file in ["xterm.mjs", "xterm.css", "addon-fit.mjs"] {
+        assert_eq!(get(node, &address, &format!("vendor/{file}")).0, status, "{file}");
+    }
+    assert!(get(node, &address, "shell.js").1.contains(text));
+    // The page's command names the task by its ID.
+    let task = node.skep(&["service", "ps", "-q", "--no-trunc", "web"]).ok();
+    assert_eq!(node.skep(&["service", "exec", &task, "echo", "inside"]).ok(), "inside");
+    serving.stop();
+}
+
 #[test]
 fn dashboard_requires_token_and_is_read_only_by_default() {
     let lab = with_web();
@@ -300,9 +321,14 @@ mod extended {
         check_view(&with_web(), "stale");
     }
 
+    #[test]
+    fn shell_tab_in_browser_connects_or_shows_the_exec_command() {
+        check_view(&with_web(), "shell");
+    }
+
     fn check_view(lab: &Lab, view: &str) {
         let node = lab.node(1);
-        let changes = format!("--allow-changes={}", ["changes", "stack"].contains(&view));
+        let changes = format!("--allow-changes={}", ["changes", "stack", "shell"].contains(&view));
         let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", &changes]);
         let mut command = node.namespace.command();
         command.arg("node").arg(script("dashboard.js")).args([&address, view, &node.agents()[0].to_string()]);

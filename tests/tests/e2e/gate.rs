@@ -92,6 +92,26 @@ fn make_test_selects_every_target_that_has_tests() {
 }
 
 #[test]
+fn xterm_is_unpacked_only_with_the_pinned_checksum_and_downloaded_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |script: &str| shell(&format!("cd '{}'; {script}", directory.path().display()));
+    run(r#"mkdir -p bin package registry/@a; cp "$CI_SCRIPTS/../cli/dashboard/xterm/fetch" .
+        printf '%s\n' '#!/bin/bash' 'cp "registry/${@: -1}" "${@: -2:1}/b.tgz" && echo b.tgz' >bin/npm; chmod +x bin/npm
+        echo pinned >package/file; tar -czf pinned package
+        echo other >package/file; tar -czf other package
+        echo "@a/b 1.0.0 MIT $(sha512sum <pinned | cut -d' ' -f1)" >packages.txt"#)
+    .ok();
+    let fetch = || run("PATH=$PWD/bin:$PATH ./fetch out");
+    fetch().fails_saying(1, &["cannot download @a/b 1.0.0", "SKEP_BUILD_XTERM="]);
+    run("cp other registry/@a/b@1.0.0").ok();
+    fetch().fails_saying(1, &["does not have the checksum"]);
+    run("test ! -e out/@a; cp pinned registry/@a/b@1.0.0").ok();
+    fetch().ok();
+    assert_eq!(run("rm -r registry; cat out/@a/b/file").ok(), "pinned");
+    fetch().ok();
+}
+
+#[test]
 fn ci_cache_keeps_only_current_dependencies() {
     let cache = tempfile::tempdir().unwrap();
     let run = |script| {
