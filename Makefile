@@ -31,7 +31,7 @@ LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_
 COMPILE := $(LINTED) $(CARGO) build --locked --workspace --profile quick --example lab
 BINARY_UNDER_TEST := $(if $(subst $(QUICK)/skep,,$(SKEP_BIN)),,--bin skep)
 # What `--tests` selects, and also the end-to-end tests, which cargo cannot add to that option.
-TEST_PROGRAMS := --exclude skep-cluster-api --exclude skep-compat --lib --bin skep --bin skep-client --test '*'
+TEST_PROGRAMS := --exclude skep-compat --lib --bin skep --bin skep-client --test '*'
 EVERYTHING := --lib --bins --tests --examples
 TOOLS := .ci/with-tools
 RUN_TESTS := $(LINTED) .ci/test --locked --cargo-profile quick

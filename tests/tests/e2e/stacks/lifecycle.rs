@@ -87,7 +87,7 @@ fn compose_rm_keeps_a_container_that_starts_during_the_prompt_and_removes_the_ot
 
 #[test]
 fn compose_down_removes_only_the_volumes_and_networks_of_enabled_services() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let text = format!(
         "services:
   db: {{{IDLE}, volumes: ['old:/data']}}
@@ -124,7 +124,7 @@ networks: {{tool: }}"
 
 #[test]
 fn compose_up_exits_with_the_code_of_the_container_that_aborts_it() {
-    let lab = Lab::shared(1);
+    let lab = Lab::new(1).unwrap();
     let project = Project::written(&lab, "aborted", "");
     for code in [5, 0] {
         let test = format!("image: busybox, command: sh -c 'exit {code}', depends_on: [db]");
