@@ -5,7 +5,10 @@ use std::fs;
 use std::path::Path;
 
 use syn::buffer::TokenBuffer;
-use syn::{Attribute, ImplItem, Item, ItemImpl, ItemMod, LitStr, Macro, TraitItem, Type, UseTree, Visibility};
+use syn::{
+    Attribute, Expr, ExprLit, ImplItem, Item, ItemImpl, ItemMod, Lit, LitStr, Macro, TraitItem, Type, UseTree,
+    Visibility,
+};
 
 use super::{EXHAUSTIVE, Items};
 
@@ -39,6 +42,14 @@ fn is_public(visibility: &Visibility, attributes: &[Attribute]) -> bool {
 
 fn has_attribute(attributes: &[Attribute], name: &str) -> bool {
     attributes.iter().any(|attribute| attribute.path().is_ident(name))
+}
+
+fn path_attribute(attributes: &[Attribute]) -> Option<String> {
+    let attribute = attributes.iter().find(|attribute| attribute.path().is_ident("path"))?;
+    match &attribute.meta.require_name_value().ok()?.value {
+        Expr::Lit(ExprLit { lit: Lit::Str(path), .. }) => Some(path.value()),
+        _ => None,
+    }
 }
 
 fn read(path: &Path) -> String {
@@ -120,7 +131,8 @@ impl Scanner {
             self.add(&module.ident, "(mod)");
         }
         let directory = parent.join(module.ident.to_string());
-        let file = directory.with_extension("rs");
+        let file =
+            path_attribute(&module.attrs).map_or_else(|| directory.with_extension("rs"), |path| parent.join(path));
         match &module.content {
             Some((_, items)) => items.iter().for_each(|item| self.scan_item(item, &directory)),
             None if file.exists() => self.scan_source(&read(&file), &directory),
@@ -140,7 +152,8 @@ impl Scanner {
 
     fn scan_macro_call(&mut self, call: &Macro, directory: &Path) {
         let name = call.path.segments.last().unwrap().ident.to_string();
-        if name == "include_proto" {
+        // The code that `skep-cluster` generates is private.
+        if name == "include_proto" && !directory.ends_with("cluster/src/proto") {
             let package = call.parse_body::<LitStr>().unwrap().value();
             self.scan_source(&read(&Path::new(env!("OUT_DIR")).join(format!("{package}.rs"))), directory);
         } else if self.macros.contains(&name) {
