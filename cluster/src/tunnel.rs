@@ -81,6 +81,17 @@ impl Tunnel {
         Signals(self.sender.downgrade())
     }
 
+    /// Completes when the node has passed on the first bytes that are relayed to it, or when the tunnel has ended.
+    pub fn first_delivery(&mut self) -> impl Future<Output = ()> + Send + use<> {
+        let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
+        let mut sender = Some(sender);
+        let parts = std::mem::replace(&mut self.parts, futures::stream::empty().boxed());
+        self.parts = Box::pin(parts.inspect(move |message| {
+            sender.take_if(|_| matches!(message, Ok(TunnelPart { part: Some(Part::Taken(_)) })));
+        }));
+        async { _ = receiver.await }
+    }
+
     /// Carries bytes between the tunnel and `io`, until both directions have ended.
     ///
     /// # Errors
@@ -285,6 +296,18 @@ mod tests {
     use tokio_stream::wrappers::ReceiverStream;
 
     use super::*;
+
+    #[tokio::test]
+    async fn first_delivery_waits_for_an_acknowledgement_and_not_for_output() {
+        let parts = [Part::Data(b"ready".into()), Part::Taken(5)].map(tunnel_message).map(Ok);
+        let (parts, sender) = (futures::stream::iter(parts).boxed(), mpsc::channel(1).0);
+        let mut tunnel = Tunnel { opened: Default::default(), parts, sender };
+        let mut delivery = pin!(tunnel.first_delivery());
+        for is_delivered in [false, true] {
+            tunnel.parts.next().await.unwrap().unwrap();
+            assert_eq!(futures::poll!(&mut delivery).is_ready(), is_delivered);
+        }
+    }
 
     /// Runs one end of a tunnel over a pair of channels, which stand in for the gRPC call.
     async fn side(

@@ -40,6 +40,23 @@ impl Swarm {
         session_over_tunnel(self.client().open_tunnel(task, TunnelEnd::Program(process_spec)).await?)
     }
 
+    /// As [`Swarm::exec_in_task`], but the process and its children are ended if the session ends without detaching.
+    ///
+    /// # Errors
+    /// Same errors as [`Swarm::exec_in_task`].
+    pub async fn exec_in_task_until_disconnect(&self, task: &str, options: ExecOptions) -> Result<TaskSession> {
+        let mut tunnel = self.client().open_tunnel(task, TunnelEnd::Program(to_tunnel_program(options, false))).await?;
+        let delivery = tunnel.first_delivery();
+        let mut task_session = session_over_tunnel(tunnel)?;
+        task_session.session.terminate_on_disconnect()?;
+        // Wait until the node has that request, because a disconnect discards what is in transit.
+        tokio::select! {
+            () = delivery => {}
+            () = &mut task_session.carrying => task_session.carrying = std::future::ready(()).boxed(),
+        }
+        Ok(task_session)
+    }
+
     /// Runs a detached process in a task's container.
     ///
     /// # Errors

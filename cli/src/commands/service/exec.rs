@@ -21,11 +21,10 @@ pub(crate) fn exec_in_task(node: &Node, args: Exec) -> Result<i32> {
         false => {
             let terminal_options = Options { detach_keys: args.flags.detach_keys, forward: Forward::Always };
             session::relay_task_session(node, terminal_options, async |swarm| {
-                let task_session = swarm.exec_in_task(&task, options).await?;
-                if crate::remote::is_active() {
-                    task_session.session.terminate_on_disconnect()?;
-                }
-                Ok(task_session)
+                Ok(match crate::remote::is_active() {
+                    true => swarm.exec_in_task_until_disconnect(&task, options).await?,
+                    false => swarm.exec_in_task(&task, options).await?,
+                })
             })
             .map(exec::exec_exit_code)
         }
