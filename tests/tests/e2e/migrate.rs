@@ -142,6 +142,54 @@ fn migrate_docker_refuses_a_copy_whose_original_has_changed() {
 }
 
 #[test]
+fn migrate_docker_fails_for_a_container_that_is_left_behind_or_was_recreated() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    skep(old, "run -d --name db --network none -v pg15:/data busybox sleep 100000").ok();
+    assert_refused(&start_from(&source, new), "docker stop db");
+    skep(old, "stop -t 0 db").ok();
+    start_from(&source, new).ok();
+
+    skep(old, "rm db").ok();
+    skep(old, "create --name db --network none -v pg16:/data busybox true").ok();
+    assert_refused(&start_from(&source, new), "skep rm -f db");
+    skep(new, "rm -f db").ok();
+    start_from(&source, new).ok();
+    assert_eq!(skep(new, "ps -a --filter volume=pg16 --format {{.Names}}").ok(), "db");
+}
+
+#[test]
+fn migrate_docker_does_not_take_a_reference_for_a_copy() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    skep(old, "volume create data").ok();
+    write(old, "data", "tickets");
+    migrate(new, &format!("unix://{}", source.socket.display()), &["--force", "--volumes", "reference"]);
+    assert_refused(&start_from(&source, new), "skep volume rm data");
+    skep(new, "volume rm data").ok();
+    start_from(&source, new).ok();
+    skep(old, "volume rm data").ok();
+    assert_eq!(read(new, "data"), "tickets");
+}
+
+#[test]
+fn migrate_docker_refuses_the_anonymous_volume_of_a_task_and_a_service_with_other_volumes() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    for (node, mount) in [(old, "dst=/data"), (new, "src=other,dst=/data")] {
+        swarm::init(node);
+        skep(node, &format!("service create -d --name db --mount {mount} busybox sleep 100000")).ok();
+    }
+    swarm::wait_running(old, "db", 1);
+    let migration = start_from(&source, new);
+    assert_refused(&migration, "save any files that you need with docker cp");
+    assert_refused(&migration, "it has other volumes here");
+}
+
+#[test]
 fn migrated_service_waits_for_the_volume_on_a_worker() {
     let lab = Lab::new(4).unwrap();
     let [old_manager, old_worker, manager, worker] = [1, 2, 3, 4].map(|number| lab.node(number));

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use skep_image::Reference;
 
 use super::client::Docker;
+use super::containers::container_name;
 use super::data::Mismatch;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
@@ -85,6 +86,10 @@ pub(super) struct LocalInventory {
     pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
     /// The local volumes that have the name of a Docker volume, but not its data.
     pub(super) mismatches: BTreeMap<String, Mismatch>,
+    /// The local volumes whose files are in Docker's directory.
+    pub(super) references: BTreeSet<String>,
+    /// The local containers that are older than Docker's of the same name, and so cannot be copies of them.
+    pub(super) outdated_containers: BTreeSet<String>,
     pub(super) networks: Vec<Network>,
     /// The state of each container, by name.
     pub(super) containers: BTreeMap<String, String>,
@@ -194,6 +199,7 @@ impl Engine {
             if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
         let bridge_names: Vec<String> = docker.networks.iter().map(bridge_name).collect();
         let (engine, originals) = (self.clone(), docker.volumes.clone());
+        let docker_containers = docker.containers.clone();
         let local_inventory = run_blocking(move || {
             let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
             let name_and_state = |container: Summary| {
@@ -205,9 +211,25 @@ impl Engine {
                 let local = volumes.iter().find(|local| local.name == original.name)?;
                 Some((original.name.clone(), Mismatch::find(original, local)?))
             };
+            let is_referenced = |original: &&Volume| {
+                volumes
+                    .iter()
+                    .any(|it| it.name == original.name && it.options.get("device") == Some(&original.mountpoint))
+            };
+            let created_at = |container: &Container| container.created.parse::<Timestamp>().ok();
+            let is_newer = |original: &&Container| {
+                let local = engine.inspect_container(container_name(original), false);
+                local.is_ok_and(|local| local.name == original.name && created_at(&local) < created_at(original))
+            };
             let volume_dirs = originals.iter().map(|volume| volume.mountpoint.clone());
             Ok(LocalInventory {
                 images: engine.local_image_inventory()?,
+                references: originals.iter().filter(is_referenced).map(|it| it.name.clone()).collect(),
+                outdated_containers: docker_containers
+                    .iter()
+                    .filter(is_newer)
+                    .map(|it| container_name(it).to_owned())
+                    .collect(),
                 mismatches: originals.iter().filter_map(find_mismatch).collect(),
                 volumes: volumes
                     .into_iter()

@@ -255,7 +255,7 @@ impl Plan {
             return Ok(());
         }
         Err(Error::conflict(format!(
-            "docker's data is not migrated for {}: the plan gives the reason and the remedy",
+            "the migration is incomplete for {}: the plan gives the reason and the remedy",
             names.join(", ")
         )))
     }
@@ -343,6 +343,10 @@ pub(super) fn build_migration_plan(
     }
     if is_selected(Part::Swarm) {
         planner.plan_services();
+    }
+    // With `--start`, success means that nothing is left behind.
+    for item in planner.items.iter_mut().filter(|item| options.start && item.fate == MigrationAction::Stays) {
+        item.lacks_data |= matches!(item.kind, Kind::Container | Kind::Service);
     }
     Plan { items: planner.items }
 }
@@ -432,6 +436,21 @@ impl Planner<'_> {
             .iter()
             .filter(|other| containers::mounted_volume_names(other).any(|mounted_name| mounted_name == name));
         if let Some(reason) = self.volume_mismatch_reason(name) {
+            return Item::refused(kind, name, reason);
+        }
+        if is_anonymous && let Some(task) = mounting_containers.clone().find(|it| containers::is_swarm_task(it)) {
+            let (task, stop_command) = (containers::container_name(task), containers::docker_stop_command(task));
+            let reason = format!(
+                "it has no name, so docker deletes it with task {task}, and a new task starts empty: save any files that you need \
+                 with docker cp before you run {stop_command}"
+            );
+            return Item::refused(kind, name, reason);
+        }
+        if self.local.references.contains(name) && self.options.volumes == VolumeMode::Copy {
+            let reason = format!(
+                "it is no copy, but refers to docker's files: add --volumes reference, or remove what uses it, skep volume rm {name}, \
+                 then run this again"
+            );
             return Item::refused(kind, name, reason);
         }
         if self.local.volumes.contains_key(name) {
@@ -531,6 +550,10 @@ impl Planner<'_> {
         if let Some(reason) =
             containers::mounted_volume_names(container).find_map(|volume| self.volume_mismatch_reason(volume))
         {
+            return Item::refused(kind, name, reason);
+        }
+        if self.local.outdated_containers.contains(name) {
+            let reason = format!("skep has an older container of this name: skep rm -f {name}, then run this again");
             return Item::refused(kind, name, reason);
         }
         let (should_start, reason) = self.decide_container_start(container);

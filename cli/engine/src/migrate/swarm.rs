@@ -1,6 +1,6 @@
 //! Plans the migration of Docker's swarm objects: networks, configs, secrets, node labels and services. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
@@ -87,6 +87,14 @@ impl Planner<'_> {
         if let Some(swarm) = &self.local.swarm
             && let Some(local_service) = swarm.services.iter().find(|local| local.name() == name)
         {
+            let sources = |spec| BTreeSet::from_iter(named_volumes(spec).map(|mount| &mount.source));
+            if sources(&local_service.spec) != sources(&service.spec) {
+                return Item::refused(
+                    kind,
+                    name,
+                    format!("it has other volumes here: skep service rm {name}, then run this again"),
+                );
+            }
             return match waits_for_data(local_service, &swarm.nodes) {
                 true => Item::refused(kind, name, data_hint(name)),
                 false => Item::already_present(kind, name),
