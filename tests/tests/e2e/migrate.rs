@@ -147,6 +147,10 @@ fn migrate_docker_fails_for_a_container_that_is_left_behind_or_was_recreated() {
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
     skep(old, "run -d --name db --network none -v pg15:/data busybox sleep 100000").ok();
+    assert_refused(
+        &skep(new, &format!("migrate docker -f --from unix://{}", source.socket.display())),
+        "docker stop db",
+    );
     assert_refused(&start_from(&source, new), "docker stop db");
     skep(old, "stop -t 0 db").ok();
     start_from(&source, new).ok();
@@ -187,6 +191,21 @@ fn migrate_docker_refuses_the_anonymous_volume_of_a_task_and_a_service_with_othe
     let migration = start_from(&source, new);
     assert_refused(&migration, "save any files that you need with docker cp");
     assert_refused(&migration, "it has other volumes here");
+}
+
+#[test]
+fn migrate_docker_start_fails_for_a_service_that_an_earlier_run_left_without_tasks() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    swarm::init(old);
+    swarm::init(new);
+    skep(old, "service create -d --name web busybox sleep 100000").ok();
+    swarm::wait_running(old, "web", 1);
+    migrate(new, &format!("unix://{}", source.socket.display()), &["--force"]);
+    assert_refused(&start_from(&source, new), "skep service scale web=1");
+    skep(new, "service scale -d web=1").ok();
+    start_from(&source, new).ok();
 }
 
 #[test]

@@ -344,10 +344,6 @@ pub(super) fn build_migration_plan(
     if is_selected(Part::Swarm) {
         planner.plan_services();
     }
-    // With `--start`, success means that nothing is left behind.
-    for item in planner.items.iter_mut().filter(|item| options.start && item.fate == MigrationAction::Stays) {
-        item.lacks_data |= matches!(item.kind, Kind::Container | Kind::Service);
-    }
     Plan { items: planner.items }
 }
 

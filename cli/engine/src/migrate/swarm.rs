@@ -97,6 +97,17 @@ impl Planner<'_> {
             }
             return match waits_for_data(local_service, &swarm.nodes) {
                 true => Item::refused(kind, name, data_hint(name)),
+                false
+                    if self.options.start
+                        && replicas(&local_service.spec) == Some(0)
+                        && desired_replicas(service) > 0 =>
+                {
+                    let commands = format!(
+                        "docker service scale {name}=0, then skep service scale {name}={}",
+                        desired_replicas(service)
+                    );
+                    Item::not_migrated(kind, name, format!("it is here without tasks: {commands}"))
+                }
                 false => Item::already_present(kind, name),
             };
         }
@@ -204,10 +215,7 @@ impl Planner<'_> {
                 false => Err("its tasks would start at once: add --start".to_owned()),
             };
         };
-        // If the user scaled the service down for the migration, use its previous replica count.
-        let previous = service.previous_spec.as_ref().and_then(|previous| previous.mode.replicated.as_ref()?.replicas);
-        let desired_replicas =
-            mode.replicas.filter(|replicas| *replicas > 0).or(previous).or(mode.replicas).unwrap_or(1);
+        let desired_replicas = desired_replicas(service);
         if desired_replicas == 0 || self.options.start && !runs_in_docker {
             mode.replicas = Some(desired_replicas);
             return Ok(String::new());
@@ -217,6 +225,16 @@ impl Planner<'_> {
             if runs_in_docker { format!("docker service scale {name}=0, then ") } else { String::new() };
         Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired_replicas}"))
     }
+}
+
+/// The service's replica count or, if the user scaled it down for the migration, its previous one.
+fn desired_replicas(service: &Service) -> u64 {
+    let (current, previous) = (replicas(&service.spec), service.previous_spec.as_ref().and_then(replicas));
+    current.filter(|count| *count > 0).or(previous).or(current).unwrap_or(1)
+}
+
+fn replicas(spec: &ServiceSpec) -> Option<u64> {
+    spec.mode.replicated.as_ref()?.replicas
 }
 
 fn named_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
