@@ -260,7 +260,7 @@ fn parts_go(project: &Project<'_>, output_of: &dyn Fn(&[&str]) -> String) {
 
     let images = || project.run(&["images", "--format", "{{.Repository}}"]).ok();
     project.file("compose.yaml", &TYPED.replace("    image: typed-web\n", ""));
-    output_of(&["down", "--rmi", "local"]);
+    output_of(&["down", "--remove-orphans", "--rmi", "local"]);
     assert_eq!(images(), "busybox");
     output_of(&["down", "--rmi", "all"]);
     assert_eq!(images(), "");

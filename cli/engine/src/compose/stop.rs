@@ -24,27 +24,26 @@ pub struct Down {
     pub images: Vec<String>,
     /// Also remove the volumes of the enabled services.
     pub volumes: bool,
-    /// Also remove containers of services that are not in the Compose file.
+    /// Also remove the containers of `compose run`, and of services that are not in the Compose file.
     pub remove_orphans: bool,
     /// Seconds until containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
 }
 
 impl Engine {
-    /// Removes a project's containers, the networks of its enabled services and, on request, their volumes. For a project from
+    /// Removes the containers and networks of a project's enabled services and, on request, their volumes. For a project from
     /// [`super::project_from_containers`], these are all networks and volumes with the project's label.
     ///
     /// # Errors
     /// A resource cannot be removed. The remaining resources are left in place, and a retry continues with them.
     pub async fn compose_down(&self, project: &Project, options: &Down, on_progress: Tell<'_>) -> Result<()> {
         let containers = self.load_project_containers(project).await?;
-        let mut all_profiles = project.clone();
-        all_profiles.services.append(&mut all_profiles.inactive);
         let should_remove = |member: &&Member| {
-            all_profiles.services.contains_key(&member.service) || options.remove_orphans || member.is_one_off
+            let is_orphan = member.is_one_off || !project.services.contains_key(&member.service);
+            !project.inactive.contains_key(&member.service) && (options.remove_orphans || !is_orphan)
         };
         let to_remove: Vec<&Member> = containers.iter().filter(should_remove).collect();
-        self.stop_members(&all_profiles, &to_remove, options.timeout, on_progress).await?;
+        self.stop_members(project, &to_remove, options.timeout, on_progress).await?;
         for member in &to_remove {
             let volumes = options.volumes && project.services.contains_key(&member.service);
             self.remove_member(project, member, RemoveContainer { force: true, volumes }, on_progress).await?;

@@ -125,13 +125,11 @@ fn print_resolved_config(flags: &ProjectFlags, args: &Config) -> Result<i32> {
 
 /// Implements `skep compose down`.
 fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Result<i32> {
-    // Also remove services that were started through a profile.
-    let all_profiles = ProjectFlags { profile: vec!["*".to_owned()], ..flags.clone() };
     // Skip this check with `--file`: the project is then never rebuilt from container labels, and standard input can be read only once.
     if args.volumes && flags.file.is_empty() {
-        project::check_files_for_volume_removal(&all_profiles)?;
+        project::check_files_for_volume_removal(flags)?;
     }
-    let mut project = project::load_to_manage(node, &all_profiles, &[])?;
+    let project = project::load_to_manage(node, flags, &[])?;
     let should_remove_image = |service: &Service| match args.rmi.as_deref() {
         Some("local") => service.image.is_none(),
         image_scope => image_scope.is_some(),
@@ -143,7 +141,6 @@ fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFlags) -> Res
         remove_orphans: args.remove_orphans,
         timeout: args.timeout,
     };
-    project::disable_other_profiles(&mut project, flags);
     context::block_on(async { Ok(node.engine().compose_down(&project, &options, &print_progress).await?) })?;
     Ok(0)
 }

@@ -96,18 +96,6 @@ pub(super) fn check_files_for_volume_removal(flags: &ProjectFlags) -> Result<()>
     }
 }
 
-/// In a project that was loaded with all profiles, makes the services inactive whose profiles the user has not enabled.
-pub(super) fn disable_other_profiles(project: &mut Project, flags: &ProjectFlags) {
-    // A project without Compose files has no profiles.
-    let environment = locate_project(flags, &[], false).map(|local| local.environment).unwrap_or_default();
-    let profiles = flag_or_env_list(&flags.profile, &environment, "COMPOSE_PROFILES", ",");
-    let is_enabled =
-        |profile: &String| profiles.iter().any(|enabled| ["*", profile.as_str()].contains(&enabled.trim()));
-    (project.services, project.inactive) = std::mem::take(&mut project.services)
-        .into_iter()
-        .partition(|(_, service)| service.profiles.is_empty() || service.profiles.iter().any(is_enabled));
-}
-
 fn has_unusable_files(local: &LocalProject, error: &anyhow::Error) -> bool {
     !local.files.is_empty() || error.is::<skep_compose::Error>()
 }

@@ -68,7 +68,7 @@ fn up_options(args: &Flags) -> Up {
     }
 }
 
-/// Streams the containers' logs until they exit or the user interrupts.
+/// Streams the logs of the watched containers until they exit or the user interrupts.
 async fn run_attached(
     engine: &Engine,
     project: &Project,
@@ -77,14 +77,13 @@ async fn run_attached(
     args: &Flags,
 ) -> Result<i32> {
     let options = LogOptions { follow: true, since: Some(logs_since), ..LogOptions::default() };
-    let is_attached = |member: &&Member| {
-        project.services.get(&member.service).is_none_or(|definition| definition.attach != Some(false))
-    };
-    let attached_containers: Vec<Member> = containers.iter().filter(is_attached).cloned().collect();
+    let watched_containers = select_watched(project, &containers, args);
+    let attached_containers: Vec<Member> =
+        watched_containers.iter().copied().filter(|member| shows_logs(project, member)).cloned().collect();
     let log_printer = LogPrinter::new(&attached_containers, &args.lines);
     let mut entries = merge_logs(engine, &attached_containers, options).await?;
     let mut pending_exits = FuturesUnordered::new();
-    for member in &containers {
+    for member in watched_containers {
         let exit_future = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
         pending_exits.push(async move { (member, exit_future.await) });
     }
@@ -110,7 +109,7 @@ async fn run_attached(
             Some((member, exit_status)) = pending_exits.next() => {
                 let exit_status = exit_status?;
                 output::print_line(format!("{} exited with code {exit_status}", member.name()))?;
-                if aborts_on_exit && (is_exit_code_source(member) || !is_completion_dependency(project, &member.service)) {
+                if aborts_on_exit && (is_exit_code_source(member) || !is_awaited(project, &containers, member)) {
                     code = (args.exit_code_from.is_none() || is_exit_code_source(member)).then_some(exit_status);
                     break;
                 }
@@ -135,6 +134,20 @@ async fn run_attached(
     Ok(code.unwrap_or_default())
 }
 
+/// The containers whose exit can end `up`. As in Docker Compose, they are those of the named services, or else those whose logs it shows.
+fn select_watched<'a>(project: &Project, containers: &'a [Member], args: &Flags) -> Vec<&'a Member> {
+    let is_watched = |member: &&Member| match args.create.services.as_slice() {
+        _ if args.exit_code_from.as_ref() == Some(&member.service) => true,
+        [] => shows_logs(project, member) || !containers.iter().any(|other| shows_logs(project, other)),
+        named_services => named_services.contains(&member.service),
+    };
+    containers.iter().filter(is_watched).collect()
+}
+
+fn shows_logs(project: &Project, member: &Member) -> bool {
+    project.services.get(&member.service).is_none_or(|definition| definition.attach != Some(false))
+}
+
 /// Stops the containers, and kills them on another Ctrl+C.
 async fn stop_or_kill_containers(
     engine: &Engine,
@@ -149,8 +162,9 @@ async fn stop_or_kill_containers(
     }
 }
 
-/// Whether other services wait for this one to complete, in which case its exit does not abort the project.
-fn is_completion_dependency(project: &Project, service: &str) -> bool {
-    let mut dependencies = project.services.values().filter_map(|other_service| other_service.depends_on.get(service));
+/// Whether another of the containers waits for this one to complete, in which case its exit does not abort the project.
+fn is_awaited(project: &Project, containers: &[Member], member: &Member) -> bool {
+    let services = containers.iter().filter_map(|other| project.services.get(&other.service));
+    let mut dependencies = services.filter_map(|service| service.depends_on.get(&member.service));
     dependencies.any(|dependency| dependency.condition == Condition::Completed)
 }

@@ -110,16 +110,51 @@ networks: {{tool: }}"
 
     project.file("compose.yaml", &text.replace("old:/data", "new:/data"));
     project.line("compose --profile tools up -d");
-    let mounted = project.run(&["inspect", "-f", "{{range .Mounts}}{{.Name}} {{end}}", "scoped-tool-1"]).ok();
-    project.line("compose down -v");
-    assert_eq!(project.line("ps -aq --filter name=scoped-"), "");
+    project.line("compose down -v --remove-orphans");
+    assert_eq!(project.line("ps --format {{.Names}}"), "scoped-tool-1");
     assert_eq!([list("volume"), list("network")], ["scoped_old\nscoped_tool", "scoped_tool"]);
 
     project.file(".env", "COMPOSE_PROFILES=tools");
     project.line("compose down -v");
     assert_eq!([list("volume"), list("network")], ["scoped_old", ""]);
-    let anonymous = mounted.split(' ').find(|name| *name != "scoped_tool").unwrap();
-    project.line(&format!("volume rm scoped_old {anonymous}"));
+    assert_eq!(project.line("volume ls -q"), "scoped_old");
+}
+
+#[test]
+fn compose_down_removes_the_containers_of_run_only_as_orphans() {
+    let lab = Lab::new(1).unwrap();
+    let text = format!("services: {{app: {{{IDLE}, volumes: ['data:/data', /anonymous]}}}}\nvolumes: {{data: }}");
+    let project = Project::written(&lab, "jobs", &text);
+    let left = || (project.line("ps --format {{.Names}}"), project.line("volume ls -q").lines().count());
+    project.line("compose up -d");
+    project.line("compose run -d --name job app");
+    project.line("compose down -v");
+    assert_eq!(left(), ("job".to_owned(), 2));
+    project.line("compose down -v --remove-orphans");
+    assert_eq!(left(), (String::new(), 0));
+}
+
+#[test]
+fn compose_up_is_aborted_only_by_a_service_that_it_watches() {
+    let lab = Lab::new(1).unwrap();
+    let test = "image: busybox, init: true, command: sh -c 'sleep 2; exit 3', depends_on: [seed]";
+    let project = Project::written(&lab, "watched", "");
+    let write = |seed: &str| {
+        project.file("compose.yaml", &format!("services: {{seed: {{image: busybox, {seed}}}, test: {{{test}}}}}"));
+    };
+    write("command: 'true'");
+    project.stderr("compose up --abort-on-container-exit test", 3);
+    project.stderr("compose up --exit-code-from test test", 3);
+    write("command: 'true', attach: false");
+    project.stderr("compose up --abort-on-container-exit", 3);
+
+    // The service that waits for the migration does not run.
+    let app = format!("{IDLE}, depends_on: {{migration: {{condition: service_completed_successfully}}}}");
+    project.file(
+        "compose.yaml",
+        &format!("services: {{migration: {{image: busybox, command: 'false'}}, app: {{{app}}}}}"),
+    );
+    project.stderr("compose up --abort-on-container-exit migration", 1);
 }
 
 #[test]
