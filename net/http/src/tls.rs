@@ -14,6 +14,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -236,7 +237,16 @@ fn build_client_config(
         .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
     let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
-    builder.with_client_auth_cert(read_certificates(certificate)?, private_key).map_err(|error| error.to_string())
+    let signing_key =
+        ring::sign::any_supported_type(&private_key).map_err(|error| format!("{}: {error}", key.display()))?;
+    let identity = CertifiedKey::new(read_certificates(certificate)?, signing_key);
+    match identity.keys_match() {
+        // rustls cannot parse X.509 version 1, which `openssl x509 -req` writes before OpenSSL 3.2. The server judges the certificate.
+        Ok(()) | Err(rustls::Error::InvalidCertificate(_)) => {
+            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+        }
+        Err(error) => Err(format!("{} is not a certificate for {}: {error}", certificate.display(), key.display())),
+    }
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -253,6 +263,8 @@ pub fn install_crypto_provider() {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine};
+
     use super::*;
 
     fn settings(certificate_directories: Vec<PathBuf>) -> ClientSettings {
@@ -295,6 +307,25 @@ mod tests {
         let error = tls_config_for_host("a.io:5000", &settings(directories.to_vec()), true).unwrap_err();
         assert!(error.starts_with(path.to_str().unwrap()), "{error}");
         assert!(tls_config_for_host("b.io", &settings(directories.to_vec()), true).is_ok());
+    }
+
+    #[test]
+    fn client_certificate_may_have_version_1_and_must_match_its_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let [certificate_file, key_file] = ["client.cert", "client.key"].map(|name| directory.path().join(name));
+        let build = || build_client_config(build_verifier(None, &[], false)?, Some((&certificate_file, &key_file)));
+        let client = rcgen::generate_simple_self_signed([]).unwrap();
+        // rcgen writes only version 3. The field is `[0] INTEGER`, and counts from 0.
+        let mut der = client.cert.der().to_vec();
+        let version = der.windows(5).position(|bytes| bytes == [0xa0, 3, 2, 1, 2]).unwrap() + 4;
+        der[version] = 0;
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", BASE64_STANDARD.encode(der));
+        fs::write(&certificate_file, pem).unwrap();
+        fs::write(&key_file, client.signing_key.serialize_pem()).unwrap();
+        assert!(build().unwrap().client_auth_cert_resolver.has_certs());
+
+        fs::write(&certificate_file, rcgen::generate_simple_self_signed([]).unwrap().cert.pem()).unwrap();
+        assert!(build().unwrap_err().contains("client.cert is not a certificate for"));
     }
 
     #[test]
