@@ -47,12 +47,8 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
     }
     let is_confirmed = has_work && (args.force || prompt_confirmation(&plan_text)?);
     let exit_code = if is_confirmed { context::block_on(apply_plan(node, &docker, &migration_plan))? } else { 0 };
-    migration_plan.check_data()?;
-    let is_whole_move = !args.dry_run && (args.start || args.only.is_empty());
-    let is_left =
-        |item: &&Item| item.fate == MigrationAction::Stays && matches!(item.kind, Kind::Container | Kind::Service);
-    if is_whole_move && let Some(item) = migration_plan.items.iter().find(is_left) {
-        bail!("{} {} is not migrated: the plan gives the reason and the remedy", item.kind.word(), item.name);
+    if !args.dry_run {
+        migration_plan.check_complete()?;
     }
     Ok(exit_code)
 }

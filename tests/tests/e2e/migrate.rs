@@ -14,6 +14,31 @@ use crate::backup_origins::{read, write};
 use crate::volume_moves::skep;
 
 const IMAGE: &str = "busybox:1.28.3";
+const STACK: &str = "
+version: '3.9'
+services:
+  bare: {image: busybox, deploy: {replicas: 0}}
+  full:
+    image: busybox:1.28.3
+    command: sleep 100000
+    environment: [B=2, A=1]
+    ports: ['8080:80', '81']
+    secrets: [key]
+    tmpfs: [/run]
+    volumes: ['/etc:/host:ro']
+    extra_hosts: ['db:192.0.2.1']
+    healthcheck: {test: 'true', interval: 5s}
+    logging: {driver: json-file, options: {max-size: 1m}}
+    deploy:
+      replicas: 0
+      labels: {a: b}
+      placement: {constraints: [node.role == manager]}
+      resources: {limits: {cpus: '0.5', memory: 64M}}
+      restart_policy: {condition: on-failure}
+      update_config: {order: start-first}
+secrets:
+  key: {external: true}
+";
 
 /// Runs the migration with `args` and returns its output.
 fn migrate(node: &Node, from: &str, args: &[&str]) -> String {
@@ -67,18 +92,28 @@ fn of_swarm(docker: &Dockerd, theirs: &Node, ours: &Node) {
     let swarm_only = ["--only", "swarm"];
     assert!(planned(ours, &from, &swarm_only).iter().all(|line| line.ends_with(" impossible")));
     swarm::init(ours);
-    let output = migrate(ours, &from, &[&swarm_only[..], &["--force"]].concat());
-    assert!(
-        output.contains("skep secret create key FILE") && output.contains("skep service scale worker=2"),
-        "{output}"
-    );
+    let migration = skep(ours, &format!("migrate docker --force --only swarm --from {from}"));
+    assert_refused(&migration, "skep secret create key FILE");
+    assert_refused(&migration, "skep service scale worker=2");
     let content = ours.skep(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]).ok();
     let listed = docker(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]);
     assert_eq!(content, listed);
     let subnet = "{{range .IPAM.Config}}{{.Subnet}}{{end}}";
     assert_eq!(ours.skep(&["network", "inspect", "-f", subnet, "shared"]).ok(), "10.77.0.0/24");
     assert_eq!(ours.skep(&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"]).ok(), "worker 0/0");
-    assert!(planned(ours, &from, &swarm_only).iter().all(|line| !line.ends_with(" create")));
+
+    // The copies compare as equal, although the two swarms fill in other defaults.
+    skep(ours, "secret create key /etc/debian_version").ok();
+    let stack = ours.home.join("stack.yaml");
+    fs::write(&stack, STACK).unwrap();
+    docker(&["stack", "deploy", "--resolve-image", "never", "-c", stack.to_str().unwrap(), "shop"]);
+    migrate(ours, &from, &["--only", "swarm", "--force"]);
+    docker(&["service", "scale", "-d", "worker=0"]);
+    let plan = planned(ours, &from, &swarm_only);
+    assert!(plan.contains(&"service shop_full none".to_owned()), "{plan:?}");
+    assert!(plan.iter().all(|line| line.ends_with(" none")), "{plan:?}");
+    docker(&["service", "update", "-d", "--limit-memory", "64m", "worker"]);
+    assert!(planned(ours, &from, &swarm_only).contains(&"service worker impossible".to_owned()));
 }
 
 #[test]
@@ -190,7 +225,58 @@ fn migrate_docker_refuses_the_anonymous_volume_of_a_task_and_a_service_with_othe
     swarm::wait_running(old, "db", 1);
     let migration = start_from(&source, new);
     assert_refused(&migration, "save any files that you need with docker cp");
-    assert_refused(&migration, "it has other volumes here");
+    assert_refused(&migration, "skep service rm db");
+}
+
+#[test]
+fn migrate_docker_fails_for_a_volume_that_is_left_behind_but_not_for_an_unused_one_without_a_name() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    let copy = || skep(new, &format!("migrate docker -f --only volumes --from unix://{}", source.socket.display()));
+    skep(old, "volume create").ok();
+    skep(old, "run -d --name db --network none -v data:/data busybox sleep 100000").ok();
+    assert_refused(&copy(), "docker stop db");
+    skep(old, "stop -t 0 db").ok();
+    copy().ok();
+    assert_eq!(skep(new, "volume ls -q").ok(), "data");
+}
+
+#[test]
+fn migrate_docker_refuses_an_image_container_or_service_that_has_changed_since_a_rehearsal() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    swarm::init(old);
+    swarm::init(new);
+    skep(old, "create --name app --network none busybox true").ok();
+    skep(old, "tag busybox shop").ok();
+    skep(old, "network create -d overlay back").ok();
+    skep(old, "service create -d --name api --network back --replicas 0 -e V=1 busybox true").ok();
+    start_from(&source, new).ok();
+    assert!(start_from(&source, new).ok().starts_with("This is here already:"));
+
+    skep(old, "pull -q nginx").ok();
+    for (change, remedy) in [
+        ("tag nginx shop", "rmi -f shop:latest"),
+        ("update --restart on-failure app", "rm -f app"),
+        ("update --pids-limit 50 app", "rm -f app"),
+        ("service update -d --env-add V=2 api", "service rm api"),
+    ] {
+        skep(old, change).ok();
+        assert_refused(&start_from(&source, new), &format!("skep {remedy}, then run this again"));
+        skep(new, remedy).ok();
+        wait_until(Duration::from_secs(60), remedy, || {
+            start_from(&source, new).success().map_err(|error| error.to_string())
+        });
+    }
+    for query in [
+        "image inspect -f {{.Id}} shop",
+        "inspect -f {{.HostConfig.RestartPolicy.Name}},{{.HostConfig.PidsLimit}} app",
+        "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Env}} api",
+    ] {
+        assert_eq!(skep(new, query).ok(), skep(old, query).ok(), "{query}");
+    }
 }
 
 #[test]
@@ -311,7 +397,8 @@ mod extended {
         let api = Api::serve(node, "migrate").unwrap();
         let (next, from) = (lab.node(2), format!("unix://{}", api.socket.display()));
         // Volume files that were only referenced can still be copied by a later migration.
-        migrate(next, &from, &["--only", "images,volumes,containers", "--volumes", "reference", "--force"]);
+        let flags = "--only images,volumes,containers --volumes reference --force";
+        assert_refused(&skep(next, &format!("migrate docker {flags} --from {from}")), "its network app is missing");
         assert_eq!(next.skep(&["start", "-a", "reader"]).ok(), "honey");
         next.skep(&["rm", "reader"]).ok();
         let volumes = next.skep(&["volume", "ls", "-q"]).ok();

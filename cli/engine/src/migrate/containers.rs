@@ -11,7 +11,7 @@ use crate::containers::CreateContainer;
 use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
-use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig};
+use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig, Resources};
 
 /// The label in which task containers have their service's name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
@@ -54,6 +54,24 @@ pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
 pub(super) fn user_network_names(container: &Container) -> impl Iterator<Item = &str> {
     let names = container.network_settings.networks.keys().map(String::as_str);
     names.filter(|name| !matches!(*name, "bridge" | "host" | "none"))
+}
+
+/// Whether a local container can be a current copy of Docker's: it is not older, and has the same volumes and the same values for the
+/// settings that can change without a new container.
+pub(super) fn is_copy(local: &Container, original: &Container) -> bool {
+    let created_at = |container: &Container| container.created.parse::<Timestamp>().ok();
+    created_at(local) >= created_at(original)
+        && BTreeSet::from_iter(mounted_volume_names(local)) == mounted_volume_names(original).collect()
+        && BTreeSet::from_iter(user_network_names(local)) == user_network_names(original).collect()
+        && updatable_settings(&local.host_config) == updatable_settings(&original.host_config)
+}
+
+/// The main settings of `docker update`. Daemons write an unset one in several ways.
+fn updatable_settings(HostConfig { resources, restart_policy, .. }: &HostConfig) -> impl PartialEq {
+    let Resources { memory, memory_reservation, nano_cpus, cpu_quota, cpu_shares, pids_limit, .. } = *resources;
+    let limits = [memory, memory_reservation, nano_cpus, cpu_quota, cpu_shares, pids_limit.flatten()];
+    let restart = Some(restart_policy.clone()).filter(|policy| !matches!(policy.name.as_str(), "" | "no"));
+    (limits.map(|limit| limit.filter(|value| *value > 0)), resources.cpuset_cpus.clone().unwrap_or_default(), restart)
 }
 
 /// Sorts the containers so that each follows its dependencies.

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use skep_image::Reference;
 
 use super::client::Docker;
-use super::containers::container_name;
+use super::containers::{container_name, is_copy};
 use super::data::Mismatch;
 use crate::ErrorKind;
 use crate::blobs::{BlobKind, ListBlobs};
@@ -88,8 +88,8 @@ pub(super) struct LocalInventory {
     pub(super) mismatches: BTreeMap<String, Mismatch>,
     /// The local volumes whose files are in Docker's directory.
     pub(super) references: BTreeSet<String>,
-    /// The local containers that are older than Docker's of the same name, and so cannot be copies of them.
-    pub(super) outdated_containers: BTreeSet<String>,
+    /// The local containers that have the name of a Docker container, but are not copies of it.
+    pub(super) different_containers: BTreeSet<String>,
     pub(super) networks: Vec<Network>,
     /// The state of each container, by name.
     pub(super) containers: BTreeMap<String, String>,
@@ -216,18 +216,17 @@ impl Engine {
                     .iter()
                     .any(|it| it.name == original.name && it.options.get("device") == Some(&original.mountpoint))
             };
-            let created_at = |container: &Container| container.created.parse::<Timestamp>().ok();
-            let is_newer = |original: &&Container| {
+            let is_different = |original: &&Container| {
                 let local = engine.inspect_container(container_name(original), false);
-                local.is_ok_and(|local| local.name == original.name && created_at(&local) < created_at(original))
+                local.is_ok_and(|local| local.name == original.name && !is_copy(&local, original))
             };
             let volume_dirs = originals.iter().map(|volume| volume.mountpoint.clone());
             Ok(LocalInventory {
                 images: engine.local_image_inventory()?,
                 references: originals.iter().filter(is_referenced).map(|it| it.name.clone()).collect(),
-                outdated_containers: docker_containers
+                different_containers: docker_containers
                     .iter()
-                    .filter(is_newer)
+                    .filter(is_different)
                     .map(|it| container_name(it).to_owned())
                     .collect(),
                 mismatches: originals.iter().filter_map(find_mismatch).collect(),

@@ -4,7 +4,8 @@
 //! - **Existing local objects are never changed**, so a second run is a no-op and an interrupted run resumes.
 //! - An object whose dependency is not migrated is not migrated either: a container whose volume is missing would start
 //!   with an empty one.
-//! - A name is no proof of content: a volume or config with other data than Docker's is refused, and so is whatever mounts that volume.
+//! - A name is no proof of content: a local image, volume, container, config or service that differs from Docker's is refused.
+//! - The migration is incomplete while any object is left behind, except one that nothing on this host needs.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -27,6 +28,7 @@ use crate::volumes::{ANONYMOUS_LABEL, SOURCE_LABEL};
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.
 const IMAGE_BATCH_SIZE: usize = 16;
+const UNUSED: &str = "it has no name, and no container uses it";
 
 /// A category of objects to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -172,8 +174,8 @@ pub struct Item {
     /// A note for the user. For an object that is not migrated: why, and what to do.
     pub note: String,
     pub(super) work: Option<MigrationWork>,
-    /// Whether the object lacks Docker's data until the user acts.
-    pub(super) lacks_data: bool,
+    /// Whether the migration is incomplete until the user follows the note.
+    pub(super) needs_user: bool,
 }
 
 /// The operation that migrates an object.
@@ -244,12 +246,12 @@ impl Plan {
         migration_steps
     }
 
-    /// Checks that no object is left with other data than it has in Docker. The plan's steps are safe to apply in either case.
+    /// Checks that the plan's steps leave nothing behind. They are safe to apply in either case.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Conflict`], with the names of those objects.
-    pub fn check_data(&self) -> Result<()> {
-        let items = self.items.iter().filter(|item| item.lacks_data);
+    /// [`crate::ErrorKind::Conflict`], with the names of the objects that the user has to deal with.
+    pub fn check_complete(&self) -> Result<()> {
+        let items = self.items.iter().filter(|item| item.needs_user);
         let names: Vec<String> = items.map(|item| format!("{} {}", item.kind.word(), item.name)).collect();
         if names.is_empty() {
             return Ok(());
@@ -278,7 +280,7 @@ impl Plan {
 impl Item {
     /// Creates a migration plan entry that is only reported to the user and needs no operation.
     pub fn without_work(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
-        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None, lacks_data: false }
+        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None, needs_user: false }
     }
 
     pub(super) fn already_present(kind: Kind, name: &str) -> Self {
@@ -286,11 +288,11 @@ impl Item {
     }
 
     pub(super) fn not_migrated(kind: Kind, name: &str, reason: impl Into<String>) -> Self {
-        Self::without_work(kind, name, MigrationAction::Stays, "").with_note(reason)
+        Self { needs_user: true, note: reason.into(), ..Self::not_needed(kind, name, "") }
     }
 
-    pub(super) fn refused(kind: Kind, name: &str, reason: String) -> Self {
-        Self { lacks_data: true, ..Self::not_migrated(kind, name, reason) }
+    pub(super) fn not_needed(kind: Kind, name: &str, reason: &str) -> Self {
+        Self::without_work(kind, name, MigrationAction::Stays, reason)
     }
 
     pub(super) fn to_create(kind: Kind, name: &str, work: MigrationWork) -> Self {
@@ -380,41 +382,38 @@ impl Planner<'_> {
         )
     }
 
+    /// The cause and the remedy, if this name means one image in Docker and another one here.
+    pub(super) fn image_mismatch_reason(&self, name: &Reference) -> Option<String> {
+        let find_by_name = |images: &'_ [Image]| images.iter().find(|image| image.names.contains(name)).cloned();
+        let (original, local) = (find_by_name(&self.docker.images)?, find_by_name(&self.local.images)?);
+        let name = name.familiar_reference();
+        (!local.is_same_image(&original))
+            .then(|| format!("another image is called {name} here: skep rmi -f {name}, then run this again"))
+    }
+
     fn plan_image(&self, image: &Image) -> Item {
-        let (display_name, local_images) = (image.display_name(), &self.local.images);
-        let names_other_image = |name: &Reference| {
-            local_images.iter().any(|other| other.names.contains(name) && !other.is_same_image(image))
-        };
-        let (conflicting_names, free_names): (Vec<Reference>, Vec<Reference>) =
-            image.names.iter().cloned().partition(names_other_image);
+        let (display_name, kind) = (image.display_name(), Kind::Image);
+        if let Some(reason) = image.names.iter().find_map(|name| self.image_mismatch_reason(name)) {
+            return Item::not_migrated(kind, &display_name, reason);
+        }
         let is_used = self.docker.containers.iter().any(|container| image.ids.contains(&container.image));
-        let plan_item = match local_images.iter().find(|other| other.is_same_image(image)) {
+        match self.local.images.iter().find(|other| other.is_same_image(image)) {
             Some(local_image) => {
                 let new_names: Vec<Reference> =
-                    free_names.into_iter().filter(|name| !local_image.names.contains(name)).collect();
+                    image.names.iter().filter(|name| !local_image.names.contains(name)).cloned().collect();
                 match new_names.is_empty() {
-                    true => Item::already_present(Kind::Image, &display_name),
+                    true => Item::already_present(kind, &display_name),
                     false => {
                         let id = local_image.ids.first().cloned().unwrap_or_default();
-                        Item::to_create(Kind::Image, &display_name, MigrationWork::Names(id, new_names))
+                        Item::to_create(kind, &display_name, MigrationWork::Names(id, new_names))
                     }
                 }
             }
-            None if image.names.is_empty() && !is_used => {
-                return Item::not_migrated(Kind::Image, &display_name, "it has no name, and no container uses it");
-            }
+            None if image.names.is_empty() && !is_used => Item::not_needed(kind, &display_name, UNUSED),
             None => {
                 let tags: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
                 let export_names = if tags.is_empty() { vec![display_name.clone()] } else { tags };
-                Item::to_create(Kind::Image, &display_name, MigrationWork::Image(export_names, free_names))
-            }
-        };
-        match conflicting_names.as_slice() {
-            [] => plan_item,
-            names_in_use => {
-                let names_in_use =
-                    names_in_use.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", ");
-                plan_item.with_note(format!("another image is called {names_in_use} here, and keeps the name"))
+                Item::to_create(kind, &display_name, MigrationWork::Image(export_names, image.names.clone()))
             }
         }
     }
@@ -432,7 +431,7 @@ impl Planner<'_> {
             .iter()
             .filter(|other| containers::mounted_volume_names(other).any(|mounted_name| mounted_name == name));
         if let Some(reason) = self.volume_mismatch_reason(name) {
-            return Item::refused(kind, name, reason);
+            return Item::not_migrated(kind, name, reason);
         }
         if is_anonymous && let Some(task) = mounting_containers.clone().find(|it| containers::is_swarm_task(it)) {
             let (task, stop_command) = (containers::container_name(task), containers::docker_stop_command(task));
@@ -440,14 +439,14 @@ impl Planner<'_> {
                 "it has no name, so docker deletes it with task {task}, and a new task starts empty: save any files that you need \
                  with docker cp before you run {stop_command}"
             );
-            return Item::refused(kind, name, reason);
+            return Item::not_migrated(kind, name, reason);
         }
         if self.local.references.contains(name) && self.options.volumes == VolumeMode::Copy {
             let reason = format!(
                 "it is no copy, but refers to docker's files: add --volumes reference, or remove what uses it, skep volume rm {name}, \
                  then run this again"
             );
-            return Item::refused(kind, name, reason);
+            return Item::not_migrated(kind, name, reason);
         }
         if self.local.volumes.contains_key(name) {
             return Item::already_present(kind, name);
@@ -461,7 +460,7 @@ impl Planner<'_> {
             );
         }
         if is_anonymous && mounting_containers.clone().next().is_none() {
-            return Item::not_migrated(kind, name, "it has no name, and no container uses it");
+            return Item::not_needed(kind, name, UNUSED);
         }
         let build_request = |options| {
             let name = Some(name.to_owned());
@@ -546,11 +545,11 @@ impl Planner<'_> {
         if let Some(reason) =
             containers::mounted_volume_names(container).find_map(|volume| self.volume_mismatch_reason(volume))
         {
-            return Item::refused(kind, name, reason);
+            return Item::not_migrated(kind, name, reason);
         }
-        if self.local.outdated_containers.contains(name) {
-            let reason = format!("skep has an older container of this name: skep rm -f {name}, then run this again");
-            return Item::refused(kind, name, reason);
+        if self.local.different_containers.contains(name) {
+            let reason = format!("skep's container of this name differs: skep rm -f {name}, then run this again");
+            return Item::not_migrated(kind, name, reason);
         }
         let (should_start, reason) = self.decide_container_start(container);
         match self.local.containers.get(name).map(String::as_str) {

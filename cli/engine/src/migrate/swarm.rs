@@ -1,19 +1,22 @@
 //! Plans the migration of Docker's swarm objects: networks, configs, secrets, node labels and services. No I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
 use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner};
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::mount::Mount;
+use crate::docker::network::Network;
 use crate::docker::node::Node;
-use crate::docker::service::{FileReference, NetworkAttachmentConfig, Service, ServiceSpec};
+use crate::docker::service::{NetworkAttachmentConfig, Service, ServiceSpec};
 use crate::error::chain_of;
 use crate::services;
+use crate::services::compare::Comparison;
 
 /// The reason why swarm objects are not migrated to a node outside a swarm.
 const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init once docker has released port 2377";
+const UNSATISFIABLE_CONSTRAINT: &str = "node.role==none";
 
 impl Planner<'_> {
     /// Plans what services depend on: networks, configs, secrets and node labels.
@@ -23,7 +26,7 @@ impl Planner<'_> {
         for network in swarm_networks.filter(|network| !networks::is_builtin(network)) {
             let plan_item = match &docker.swarm {
                 Some(_) => self.plan_network(network),
-                None => Item::not_migrated(
+                None => Item::not_needed(
                     Kind::Network,
                     &network.name,
                     "it belongs to the swarm: run this on one of its managers",
@@ -38,7 +41,7 @@ impl Planner<'_> {
             let (name, kind) = (config.name(), Kind::Config);
             self.push_swarm_item(match local_swarm.configs.iter().find(|local| local.name() == name) {
                 Some(local) if local.spec.data == config.spec.data => Item::already_present(kind, name),
-                Some(_) => Item::refused(
+                Some(_) => Item::not_migrated(
                     kind,
                     name,
                     format!("it has other content here: skep config rm {name}, then run this again"),
@@ -80,42 +83,20 @@ impl Planner<'_> {
 
     fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
-        if let Some(reason) = named_volumes(&service.spec).find_map(|mount| self.volume_mismatch_reason(&mount.source))
-        {
-            return Item::refused(kind, name, reason);
+        let image = service.spec.task_template.container_spec.as_ref().and_then(|it| it.image.as_ref()?.parse().ok());
+        let mismatch = named_volumes(&service.spec).find_map(|mount| self.volume_mismatch_reason(&mount.source));
+        if let Some(reason) = mismatch.or_else(|| self.image_mismatch_reason(&image?)) {
+            return Item::not_migrated(kind, name, reason);
         }
         if let Some(swarm) = &self.local.swarm
             && let Some(local_service) = swarm.services.iter().find(|local| local.name() == name)
         {
-            let sources = |spec| BTreeSet::from_iter(named_volumes(spec).map(|mount| &mount.source));
-            if sources(&local_service.spec) != sources(&service.spec) {
-                return Item::refused(
-                    kind,
-                    name,
-                    format!("it has other volumes here: skep service rm {name}, then run this again"),
-                );
-            }
-            return match waits_for_data(local_service, &swarm.nodes) {
-                true => Item::refused(kind, name, data_hint(name)),
-                false
-                    if self.options.start
-                        && replicas(&local_service.spec) == Some(0)
-                        && desired_replicas(service) > 0 =>
-                {
-                    let commands = format!(
-                        "docker service scale {name}=0, then skep service scale {name}={}",
-                        desired_replicas(service)
-                    );
-                    Item::not_migrated(kind, name, format!("it is here without tasks: {commands}"))
-                }
-                false => Item::already_present(kind, name),
+            return match self.find_unfinished_step(service, local_service, &swarm.nodes) {
+                Some(reason) => Item::not_migrated(kind, name, reason),
+                None => Item::already_present(kind, name),
             };
         }
-        let mut spec = service.spec.clone();
-        self.replace_network_ids(&mut spec);
-        let container = spec.task_template.container_spec.get_or_insert_default();
-        let secrets = container.secrets.iter_mut().flatten();
-        secrets.chain(container.configs.iter_mut().flatten()).for_each(clear_secret_and_config_ids);
+        let mut spec = without_ids(service, &self.docker.networks);
         // Volumes that this Docker host lacks are on other nodes, or are created for each task.
         let exists_in_docker = |name: &String| self.docker.volumes.iter().any(|volume| volume.name == *name);
         let volumes: Vec<String> =
@@ -131,11 +112,11 @@ impl Planner<'_> {
         if let Some(reason) = used_volumes.find_map(|volume| self.volume_in_use_reason(volume)) {
             return Item::not_migrated(kind, name, reason);
         }
-        let lacks_data = named_volumes(&spec).any(|mount| self.may_start_empty(mount));
-        if lacks_data {
+        let needs_user = named_volumes(&spec).any(|mount| self.may_start_empty(mount));
+        if needs_user {
             if let Some(node) = self.local.swarm.as_ref().and_then(|swarm| find_marked_node(name, &swarm.nodes)) {
                 let command = format!("skep node update --label-rm {} {}", data_label(name), node.hostname());
-                return Item::refused(
+                return Item::not_migrated(
                     kind,
                     name,
                     format!("an earlier migration has left a node label: {command}, then run this again"),
@@ -147,12 +128,27 @@ impl Planner<'_> {
         }
         match services::check(&spec) {
             Ok(()) => Item {
-                lacks_data,
+                needs_user,
                 note,
                 ..Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes))
             },
             Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
         }
+    }
+
+    /// What the user still has to do about a service that is here already.
+    fn find_unfinished_step(&self, original: &Service, local: &Service, nodes: &[Node]) -> Option<String> {
+        let name = original.name();
+        let comparison =
+            Comparison::new(&definition(local, &self.local.networks), &definition(original, &self.docker.networks));
+        if !comparison.is_ok_and(|it| it.before == it.after) {
+            return Some(format!("skep's service of this name differs: skep service rm {name}, then run this again"));
+        }
+        if waits_for_data(local, nodes) {
+            return Some(data_hint(name));
+        }
+        let lacks_tasks = self.options.start && replicas(&local.spec) == Some(0) && desired_replicas(original) > 0;
+        lacks_tasks.then(|| format!("it is here {}", scale_hint(original)))
     }
 
     /// Whether a task could run on a node without this volume's data. A migration sees and copies only the volumes of its own host.
@@ -162,18 +158,6 @@ impl Planner<'_> {
         let has_other_nodes = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1)
             || self.local.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1);
         !has_device && (has_other_nodes || self.docker.volumes.iter().all(|volume| volume.name != mount.source))
-    }
-
-    /// Replaces network IDs, which differ after the migration.
-    fn replace_network_ids(&self, spec: &mut ServiceSpec) {
-        let attachments = spec.task_template.networks.iter_mut().flatten();
-        let attachments = attachments.chain(spec.networks.iter_mut().flatten());
-        for NetworkAttachmentConfig { target, .. } in attachments {
-            let docker_network = self.docker.networks.iter().find(|network| target.as_ref() == Some(&network.id));
-            if let Some(network) = docker_network {
-                *target = Some(network.name.clone());
-            }
-        }
     }
 
     /// A dependency of the service that would be missing after the migration.
@@ -204,7 +188,7 @@ impl Planner<'_> {
     /// The service cannot be scaled to zero.
     fn plan_replica_count(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
         let name = service.name();
-        let runs_in_docker = service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0);
+        let runs_in_docker = has_running_tasks(service);
         if spec.mode.is_job() {
             return Err(job_rerun_hint(name, spec));
         }
@@ -221,10 +205,44 @@ impl Planner<'_> {
             return Ok(String::new());
         }
         mode.replicas = Some(0);
-        let scale_down_hint =
-            if runs_in_docker { format!("docker service scale {name}=0, then ") } else { String::new() };
-        Ok(format!("without tasks: {scale_down_hint}skep service scale {name}={desired_replicas}"))
+        Ok(scale_hint(service))
     }
+}
+
+fn has_running_tasks(service: &Service) -> bool {
+    service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0)
+}
+
+fn scale_hint(service: &Service) -> String {
+    let name = service.name();
+    let scale_down =
+        if has_running_tasks(service) { format!("docker service scale {name}=0, then ") } else { String::new() };
+    format!("without tasks: {scale_down}skep service scale {name}={}", desired_replicas(service))
+}
+
+/// The service's spec with its networks, secrets and configs given by name only. Their IDs and versions differ after the migration.
+fn without_ids(service: &Service, networks: &[Network]) -> ServiceSpec {
+    let mut spec = service.spec.clone();
+    let attachments = spec.task_template.networks.iter_mut().chain(&mut spec.networks).flatten();
+    for NetworkAttachmentConfig { target, .. } in attachments {
+        if let Some(network) = networks.iter().find(|network| target.as_ref() == Some(&network.id)) {
+            *target = Some(network.name.clone());
+        }
+    }
+    let container = spec.task_template.container_spec.get_or_insert_default();
+    for reference in container.secrets.iter_mut().chain(&mut container.configs).flatten() {
+        (reference.secret_id, reference.config_id, reference.content_version) = (None, None, None);
+    }
+    spec
+}
+
+/// The service's spec without what the migration and its remedies change.
+fn definition(service: &Service, networks: &[Network]) -> ServiceSpec {
+    let mut spec = without_ids(service, networks);
+    spec.mode.replicated.iter_mut().for_each(|mode| mode.replicas = Some(0));
+    let constraints = spec.task_template.placement.get_or_insert_default().constraints.get_or_insert_default();
+    constraints.retain(|it| *it != data_constraint(service.name()) && it != UNSATISFIABLE_CONSTRAINT);
+    spec
 }
 
 /// The service's replica count or, if the user scaled it down for the migration, its previous one.
@@ -271,11 +289,6 @@ fn find_marked_node<'a>(service: &str, nodes: &'a [Node]) -> Option<&'a Node> {
     nodes.iter().find(|node| node.spec.labels.as_ref().is_some_and(|labels| labels.contains_key(&data_label(service))))
 }
 
-/// Clears secret and config IDs, which differ after the migration.
-fn clear_secret_and_config_ids(reference: &mut FileReference) {
-    (reference.secret_id, reference.config_id) = (None, None);
-}
-
 fn to_config_spec(config: &Blob) -> BlobSpec {
     BlobSpec { driver: None, ..config.spec.clone() }
 }
@@ -303,7 +316,6 @@ fn job_rerun_hint(name: &str, spec: &ServiceSpec) -> String {
 /// The commands that the user runs to migrate a global service. They add a constraint that no node meets, so that Docker stops the tasks
 /// and the service is migrated without any.
 fn global_service_hint(name: &str) -> String {
-    const UNSATISFIABLE_CONSTRAINT: &str = "node.role==none";
     format!(
         "docker runs it: docker service update --constraint-add {UNSATISFIABLE_CONSTRAINT} {name}, run this again, then skep service update \
          --constraint-rm {UNSATISFIABLE_CONSTRAINT} {name}"

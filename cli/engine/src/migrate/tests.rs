@@ -138,7 +138,7 @@ fn migration_does_not_start_container_whose_volume_was_copied_before_it_exited()
         let plan = build_migration_plan(&docker, &local, &options);
         let item = found(&plan, "c4");
         assert_eq!(matches!(&item.work, Some(MigrationWork::Container(creation)) if creation.starts), is_started);
-        assert_eq!((plan.check_data().is_ok(), item.note.is_empty()), (is_started, is_started), "{}", item.note);
+        assert_eq!((plan.check_complete().is_ok(), item.note.is_empty()), (is_started, is_started), "{}", item.note);
         let local = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..local };
         let second_plan = build_migration_plan(&docker, &local, &options);
         assert_eq!(matches!(found(&second_plan, "c4").work, Some(MigrationWork::Start)), is_started);
@@ -173,7 +173,7 @@ fn migration_copies_the_files_of_a_volume_with_a_size_limit() {
 }
 
 #[test]
-fn migrated_image_gets_only_tags_that_are_unused_locally() {
+fn migration_adds_missing_tags_and_refuses_a_tag_of_another_local_image() {
     let image = |id: &str, names: &[&str]| Image {
         ids: vec![id.to_owned()],
         names: names.iter().map(|name| name.parse().unwrap()).collect(),
@@ -189,11 +189,9 @@ fn migrated_image_gets_only_tags_that_are_unused_locally() {
     assert!(
         matches!(&retagged.work, Some(MigrationWork::Names(id, names)) if id == "1" && names[0].familiar_reference() == "a:2")
     );
-    assert!(
-        matches!(&other.work, Some(MigrationWork::Image(requested, names)) if *requested == ["b:1"] && names.is_empty())
-    );
+    assert_eq!((other.fate, other.needs_user), (MigrationAction::Stays, true));
     assert!(other.note.contains("another image is called b:1"), "{}", other.note);
-    assert_eq!(nameless.fate, MigrationAction::Stays);
+    assert_eq!((nameless.fate, nameless.needs_user), (MigrationAction::Stays, false));
 
     let many = (0..20).map(|number| image(&number.to_string(), &[&format!("c:{number}")])).collect();
     let steps: Vec<usize> = build_migration_plan(
