@@ -5,9 +5,11 @@ use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use skep_compose::Project;
-use skep_compose::model::Condition;
+use skep_compose::model::{Condition, Dependency};
 use skep_engine::Engine;
 use skep_engine::compose::{Member, Recreate, Up};
+use skep_engine::docker::container::State;
+use skep_engine::docker::parse_json_time;
 use skep_engine::streams::WaitCondition;
 use skep_runtime::LogOptions;
 
@@ -82,16 +84,18 @@ async fn run_attached(
         watched_containers.iter().copied().filter(|member| shows_logs(project, member)).cloned().collect();
     let log_printer = LogPrinter::new(&attached_containers, &args.lines);
     let mut entries = merge_logs(engine, &attached_containers, options).await?;
+    let aborts_on_exit = args.abort_on_container_exit || args.exit_code_from.is_some();
+    let start_result =
+        if aborts_on_exit { check_start(engine, project, &containers, &watched_containers) } else { Ok(()) };
     let mut pending_exits = FuturesUnordered::new();
     for member in watched_containers {
         let exit_future = engine.wait(&member.container.id, WaitCondition::NotRunning).await?;
         pending_exits.push(async move { (member, exit_future.await) });
     }
-    let aborts_on_exit = args.abort_on_container_exit || args.exit_code_from.is_some();
     let is_exit_code_source = |member: &Member| args.exit_code_from.as_ref() == Some(&member.service);
     let mut ctrl_c_signal = std::pin::pin!(tokio::signal::ctrl_c());
     let (mut code, mut logs_ended) = (None, false);
-    loop {
+    while start_result.is_ok() {
         if logs_ended && pending_exits.is_empty() {
             return Ok(code.unwrap_or_default());
         }
@@ -109,8 +113,8 @@ async fn run_attached(
             Some((member, exit_status)) = pending_exits.next() => {
                 let exit_status = exit_status?;
                 output::print_line(format!("{} exited with code {exit_status}", member.name()))?;
-                if aborts_on_exit && (is_exit_code_source(member) || !is_awaited(project, &containers, member)) {
-                    code = (args.exit_code_from.is_none() || is_exit_code_source(member)).then_some(exit_status);
+                if aborts_on_exit && (is_exit_code_source(member) || !has_completed_as_awaited(project, &containers, member, exit_status)) {
+                    code = (is_exit_code_source(member) || !containers.iter().any(is_exit_code_source)).then_some(exit_status);
                     break;
                 }
             }
@@ -131,7 +135,28 @@ async fn run_attached(
         let exit_status = exit_status?;
         code = code.or_else(|| is_exit_code_source(member).then_some(exit_status));
     }
-    Ok(code.unwrap_or_default())
+    start_result.map(|()| code.unwrap_or_default())
+}
+
+/// Fails if a watched container ended while another one still waited for its dependencies. That one was cut short before it began, so no
+/// exit code is the result of the project.
+fn check_start(engine: &Engine, project: &Project, containers: &[Member], watched: &[&Member]) -> Result<()> {
+    let state_of = |member: &Member| engine.inspect_container(&member.container.id, false).map(|it| it.state);
+    let has_waited = |member: &&Member| dependencies(project, member).any(|(_, it)| it.condition != Condition::Started);
+    let mut last_start = None;
+    for member in containers.iter().filter(has_waited) {
+        last_start = last_start.max(parse_json_time(&state_of(member)?.started_at));
+    }
+    for member in watched {
+        let State { running, exit_code, finished_at, .. } = state_of(member)?;
+        if !running
+            && parse_json_time(&finished_at) < last_start
+            && !has_completed_as_awaited(project, containers, member, exit_code)
+        {
+            bail!("{} exited with code {exit_code} before all services had started", member.name());
+        }
+    }
+    Ok(())
 }
 
 /// The containers whose exit can end `up`. As in Docker Compose, they are those of the named services, or else those whose logs it shows.
@@ -162,9 +187,15 @@ async fn stop_or_kill_containers(
     }
 }
 
-/// Whether another of the containers waits for this one to complete, in which case its exit does not abort the project.
-fn is_awaited(project: &Project, containers: &[Member], member: &Member) -> bool {
-    let services = containers.iter().filter_map(|other| project.services.get(&other.service));
-    let mut dependencies = services.filter_map(|service| service.depends_on.get(&member.service));
-    dependencies.any(|dependency| dependency.condition == Condition::Completed)
+/// Whether the container has succeeded and another one waits for that, in which case its exit does not abort the project.
+fn has_completed_as_awaited(project: &Project, containers: &[Member], member: &Member, exit_code: i32) -> bool {
+    let mut dependencies = containers.iter().flat_map(|other| dependencies(project, other));
+    exit_code == 0 && dependencies.any(|(name, it)| *name == member.service && it.condition == Condition::Completed)
+}
+
+fn dependencies<'a>(
+    project: &'a Project,
+    member: &Member,
+) -> impl Iterator<Item = (&'a String, &'a Dependency)> + use<'a> {
+    project.services.get(&member.service).into_iter().flat_map(|service| &service.depends_on)
 }

@@ -135,6 +135,29 @@ fn compose_down_removes_the_containers_of_run_only_as_orphans() {
 }
 
 #[test]
+fn aborting_compose_up_fails_if_a_service_ends_before_the_tests_can_start() {
+    let lab = Lab::new(1).unwrap();
+    let project = Project::written(&lab, "early", "");
+    let write = |setup: &str, extra: &str| {
+        let text = format!(
+            "services:
+  a: {{image: busybox, command: '{setup}'}}
+  db: {{{IDLE}, healthcheck: {{test: [CMD, sleep, '2'], interval: 1s}}}}
+  test: {{image: busybox, command: 'true', depends_on: {{db: {{condition: service_healthy}}}}{extra}}}"
+        );
+        project.file("compose.yaml", &text);
+    };
+    for (setup, flag) in [("true", "--abort-on-container-exit"), ("false", "--exit-code-from test")] {
+        write(setup, "");
+        assert!(project.stderr(&format!("compose up {flag}"), 1).contains("early-a-1 exited with code"));
+        assert_eq!(project.line("ps -q"), "");
+    }
+    project.line("compose down");
+    write("sh -c \"exit 4\"", ", scale: 0");
+    project.stderr("compose up --exit-code-from test", 4);
+}
+
+#[test]
 fn compose_up_is_aborted_only_by_a_service_that_it_watches() {
     let lab = Lab::new(1).unwrap();
     let test = "image: busybox, init: true, command: sh -c 'sleep 2; exit 3', depends_on: [seed]";
