@@ -236,6 +236,7 @@ fn migrate_docker_fails_for_a_volume_that_is_left_behind_but_not_for_an_unused_o
     let copy = || skep(new, &format!("migrate docker -f --only volumes --from unix://{}", source.socket.display()));
     skep(old, "volume create").ok();
     skep(old, "run -d --name db --network none -v data:/data busybox sleep 100000").ok();
+    skep(old, "run -d --name reader --network none -v data:/data:ro busybox sleep 100000").ok();
     assert_refused(&copy(), "docker stop db");
     skep(old, "stop -t 0 db").ok();
     copy().ok();
@@ -280,6 +281,36 @@ fn migrate_docker_refuses_an_image_container_or_service_that_has_changed_since_a
 }
 
 #[test]
+fn migrate_docker_refuses_a_network_or_secret_that_was_replaced_since_a_rehearsal() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    for node in [old, new] {
+        swarm::init(node);
+        skep(node, "secret create key /etc/debian_version").ok();
+    }
+    skep(old, "network create --subnet 10.210.0.0/24 back").ok();
+    start_from(&source, new).ok();
+
+    for line in [
+        "network rm back",
+        "network create --internal --subnet 10.210.0.0/24 back",
+        "secret rm key",
+        "secret create key /etc/os-release",
+    ] {
+        skep(old, line).ok();
+    }
+    let migration = start_from(&source, new);
+    for remedy in ["network rm back", "secret rm key"] {
+        assert_refused(&migration, remedy);
+        skep(new, remedy).ok();
+    }
+    skep(new, "secret create key /etc/os-release").ok();
+    start_from(&source, new).ok();
+    assert_eq!(skep(new, "network inspect -f {{.Internal}} back").ok(), "true");
+}
+
+#[test]
 fn migrate_docker_start_fails_for_a_service_that_an_earlier_run_left_without_tasks() {
     let lab = Lab::new(2).unwrap();
     let (old, new) = (lab.node(1), lab.node(2));
@@ -292,6 +323,8 @@ fn migrate_docker_start_fails_for_a_service_that_an_earlier_run_left_without_tas
     assert_refused(&start_from(&source, new), "skep service scale web=1");
     skep(new, "service scale -d web=1").ok();
     start_from(&source, new).ok();
+    skep(old, "service scale -d web=2").ok();
+    assert_refused(&start_from(&source, new), "skep service scale web=2");
 }
 
 #[test]

@@ -45,6 +45,11 @@ pub(super) fn mounted_volume_names(container: &Container) -> impl Iterator<Item 
     container.mounts.iter().filter(|mount| mount.kind == "volume").map(|mount| mount.name.as_str())
 }
 
+/// Whether the container mounts this volume for writing.
+pub(super) fn writes_to(container: &Container, volume: &str) -> bool {
+    container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == volume && mount.writable)
+}
+
 /// When the container last exited, if ever.
 pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
     container.state.finished_at.parse().ok()

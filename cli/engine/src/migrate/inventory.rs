@@ -105,7 +105,7 @@ pub(super) struct LocalInventory {
 #[derive(Debug, Default)]
 pub(super) struct LocalSwarmInventory {
     pub(super) configs: Vec<Blob>,
-    pub(super) secrets: BTreeSet<String>,
+    pub(super) secrets: Vec<Blob>,
     pub(super) services: Vec<Service>,
     pub(super) nodes: Vec<Node>,
 }
@@ -254,14 +254,13 @@ impl Engine {
 
     async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
         let swarm = self.swarm().await?;
-        let collect_names = |objects: Vec<Blob>| objects.iter().map(|object| object.name().to_owned()).collect();
         let mut configs = swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?;
         for config in &mut configs {
             *config = swarm.get_secret_or_config(BlobKind::Config, &config.id).await?;
         }
         Ok(LocalSwarmInventory {
             configs,
-            secrets: collect_names(swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?),
+            secrets: swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?,
             services: swarm.list_services(&ListServices::default()).await?,
             nodes: swarm.list_nodes(&ListNodes::default()).await?,
         })

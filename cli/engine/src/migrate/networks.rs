@@ -30,6 +30,12 @@ pub(super) fn is_driver_supported(network: &Network) -> bool {
     network.config_only || matches!(network.driver.as_str(), "bridge" | "macvlan" | "ipvlan" | "overlay")
 }
 
+/// The settings that decide who can reach and read a network. The subnet is not among them, because it may have to differ.
+pub(super) fn isolation(network: &Network) -> (&str, bool, bool) {
+    let is_encrypted = network.options.as_ref().is_some_and(|options| options.contains_key("encrypted"));
+    (&network.driver, network.internal, is_encrypted)
+}
+
 /// The Docker bridge that holds the same addresses on this host while Docker's network exists.
 pub(super) fn find_conflicting_bridge(network: &Network, local_inventory: &LocalInventory) -> Option<String> {
     Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && local_inventory.bridges.contains(bridge))

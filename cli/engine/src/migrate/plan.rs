@@ -4,7 +4,7 @@
 //! - **Existing local objects are never changed**, so a second run is a no-op and an interrupted run resumes.
 //! - An object whose dependency is not migrated is not migrated either: a container whose volume is missing would start
 //!   with an empty one.
-//! - A name is no proof of content: a local image, volume, container, config or service that differs from Docker's is refused.
+//! - A name is no proof of content: a local object that differs from Docker's is refused.
 //! - The migration is incomplete while any object is left behind, except one that nothing on this host needs.
 
 use std::collections::BTreeMap;
@@ -304,6 +304,11 @@ impl Item {
     }
 }
 
+/// The remedy for a local object that differs from Docker's and that others may use.
+pub(super) fn removal_hint(kind: Kind, name: &str) -> String {
+    format!("remove what uses it, skep {} rm {name}, then run this again", kind.word())
+}
+
 /// Plans the migration of every object in `docker`.
 pub(super) fn build_migration_plan(
     docker: &DockerInventory,
@@ -360,7 +365,7 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Returns whether skep will have the named object (such as a volume or network) after the migration. If the migration plan has no
     /// entry for the object, returns the `exists_locally` argument.
-    fn will_exist_after_migration(&self, kind: Kind, name: &str, exists_locally: bool) -> bool {
+    pub(super) fn will_exist_after_migration(&self, kind: Kind, name: &str, exists_locally: bool) -> bool {
         let planned_item = self.items.iter().find(|item| item.kind == kind && item.name == name);
         planned_item.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
     }
@@ -443,8 +448,8 @@ impl Planner<'_> {
         }
         if self.local.references.contains(name) && self.options.volumes == VolumeMode::Copy {
             let reason = format!(
-                "it is no copy, but refers to docker's files: add --volumes reference, or remove what uses it, skep volume rm {name}, \
-                 then run this again"
+                "it is no copy, but refers to docker's files: add --volumes reference, or {}",
+                removal_hint(kind, name)
             );
             return Item::not_migrated(kind, name, reason);
         }
@@ -488,7 +493,7 @@ impl Planner<'_> {
             return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
         }
         labels.insert(SOURCE_LABEL.to_owned(), path.clone());
-        match mounting_containers.find(|container| container.state.running) {
+        match mounting_containers.find(|container| container.state.running && containers::writes_to(container, name)) {
             Some(mounting_container) if !self.options.live => {
                 let (mounting_container, stop_command) = (
                     containers::container_name(mounting_container),
@@ -510,8 +515,18 @@ impl Planner<'_> {
 
     pub(super) fn plan_network(&self, network: &Network) -> Item {
         let (name, kind) = (network.name.as_str(), Kind::Network);
-        if self.local.networks.iter().any(|local_network| local_network.name == name) {
-            return Item::already_present(kind, name);
+        if let Some(local_network) = self.local.networks.iter().find(|local_network| local_network.name == name) {
+            return match networks::isolation(local_network) == networks::isolation(network) {
+                true => Item::already_present(kind, name),
+                false => Item::not_migrated(
+                    kind,
+                    name,
+                    format!(
+                        "skep's network of this name differs in its driver, --internal or encryption: {}",
+                        removal_hint(kind, name)
+                    ),
+                ),
+            };
         }
         if !networks::is_driver_supported(network) {
             let driver = &network.driver;
@@ -630,12 +645,9 @@ impl Planner<'_> {
         self.local.volumes.get(volume).map_or(will_be_copied, Option::is_some)
     }
 
-    /// The reason not to start anything on a volume's copy, if a running Docker container still uses the original.
+    /// The reason not to start anything on a volume's copy, if a running Docker container still writes to the original.
     pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
-        let uses_volume = |container: &&Container| {
-            container.state.running
-                && containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)
-        };
+        let uses_volume = |container: &&Container| container.state.running && containers::writes_to(container, volume);
         let running_container =
             self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
         let (running_container, stop_command) =
@@ -654,11 +666,7 @@ impl Planner<'_> {
     /// Whether a Docker container may have written to a volume after it was copied. Writes through `mmap` can leave file times unchanged.
     fn is_volume_copy_stale(&self, volume: &str) -> bool {
         let Some(copied_at) = self.local.volumes.get(volume).copied().flatten() else { return false };
-        let uses_volume = |container: &&Container| {
-            containers::mounted_volume_names(container).any(|mounted_name| mounted_name == volume)
-        };
-        let mut mounting_containers = self.docker.containers.iter().filter(uses_volume);
-        mounting_containers
-            .any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
+        let mut writers = self.docker.containers.iter().filter(|container| containers::writes_to(container, volume));
+        writers.any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
     }
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
 use super::networks;
-use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner};
+use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner, removal_hint};
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::mount::Mount;
 use crate::docker::network::Network;
 use crate::docker::node::Node;
+use crate::docker::parse_json_time;
 use crate::docker::service::{NetworkAttachmentConfig, Service, ServiceSpec};
 use crate::error::chain_of;
 use crate::services;
@@ -41,18 +42,20 @@ impl Planner<'_> {
             let (name, kind) = (config.name(), Kind::Config);
             self.push_swarm_item(match local_swarm.configs.iter().find(|local| local.name() == name) {
                 Some(local) if local.spec.data == config.spec.data => Item::already_present(kind, name),
-                Some(_) => Item::not_migrated(
-                    kind,
-                    name,
-                    format!("it has other content here: skep config rm {name}, then run this again"),
-                ),
+                Some(_) => {
+                    Item::not_migrated(kind, name, format!("it has other content here: {}", removal_hint(kind, name)))
+                }
                 None => Item::to_create(kind, name, MigrationWork::Config(Box::new(to_config_spec(config)))),
             });
         }
         for secret in &docker_swarm.secrets {
-            self.push_swarm_item(match local_swarm.secrets.contains(secret.name()) {
-                true => Item::already_present(Kind::Secret, secret.name()),
-                false => Item::not_migrated(Kind::Secret, secret.name(), secret_create_hint(secret)),
+            let (name, kind) = (secret.name(), Kind::Secret);
+            self.push_swarm_item(match local_swarm.secrets.iter().find(|local| local.name() == name) {
+                Some(local) if parse_json_time(&local.updated_at) >= parse_json_time(&secret.created_at) => {
+                    Item::already_present(kind, name)
+                }
+                Some(_) => Item::not_migrated(kind, name, format!("docker's is newer: {}", removal_hint(kind, name))),
+                None => Item::not_migrated(kind, name, secret_create_hint(secret)),
             });
         }
         for node in &docker_swarm.nodes {
@@ -147,8 +150,8 @@ impl Planner<'_> {
         if waits_for_data(local, nodes) {
             return Some(data_hint(name));
         }
-        let lacks_tasks = self.options.start && replicas(&local.spec) == Some(0) && desired_replicas(original) > 0;
-        lacks_tasks.then(|| format!("it is here {}", scale_hint(original)))
+        let count = replicas(&local.spec).filter(|count| *count != desired_replicas(original))?;
+        (self.options.start || count > 0).then(|| format!("it has {count} replicas here: {}", scale_hint(original)))
     }
 
     /// Whether a task could run on a node without this volume's data. A migration sees and copies only the volumes of its own host.
@@ -174,11 +177,14 @@ impl Planner<'_> {
         if let Some(volume) = self.find_missing_volume(volumes.iter().map(String::as_str)) {
             return Some(format_missing("volume", volume));
         }
-        let secrets = spec.task_template.container_spec.iter().flat_map(|container| container.secrets.iter().flatten());
-        let mut secrets = secrets.filter_map(|secret| secret.secret_name.as_deref());
-        let exists_locally =
-            |name: &str| self.local.swarm.as_ref().is_some_and(|local_swarm| local_swarm.secrets.contains(name));
-        secrets.find(|name| !exists_locally(name)).map(|secret| format_missing("secret", secret))
+        let container = spec.task_template.container_spec.as_ref()?;
+        let secrets =
+            container.secrets.iter().flatten().filter_map(|it| Some((Kind::Secret, it.secret_name.as_ref()?)));
+        let configs =
+            container.configs.iter().flatten().filter_map(|it| Some((Kind::Config, it.config_name.as_ref()?)));
+        let (kind, name) =
+            secrets.chain(configs).find(|(kind, name)| !self.will_exist_after_migration(*kind, name, false))?;
+        Some(format_missing(kind.word(), name))
     }
 
     /// Scales a service to zero, unless it is to be started and Docker is not running it; returns a note for the user.
@@ -205,7 +211,7 @@ impl Planner<'_> {
             return Ok(String::new());
         }
         mode.replicas = Some(0);
-        Ok(scale_hint(service))
+        Ok(format!("without tasks: {}", scale_hint(service)))
     }
 }
 
@@ -217,7 +223,7 @@ fn scale_hint(service: &Service) -> String {
     let name = service.name();
     let scale_down =
         if has_running_tasks(service) { format!("docker service scale {name}=0, then ") } else { String::new() };
-    format!("without tasks: {scale_down}skep service scale {name}={}", desired_replicas(service))
+    format!("{scale_down}skep service scale {name}={}", desired_replicas(service))
 }
 
 /// The service's spec with its networks, secrets and configs given by name only. Their IDs and versions differ after the migration.

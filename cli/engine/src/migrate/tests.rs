@@ -302,7 +302,7 @@ fn swarm_migration_skips_secrets_and_defers_dependent_services() {
     assert_eq!(plan_lines(&plan, Kind::Service), ["-s2", "-j1", "+s3", "-s1"]);
     assert_eq!(found(&plan, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
 
-    local.swarm.as_mut().unwrap().secrets.insert("s1".to_owned());
+    local.swarm.as_mut().unwrap().secrets.clone_from(&docker.swarm.as_ref().unwrap().secrets);
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(plan_lines(&plan, Kind::Service), ["-s2", "-j1", "+s3", "+s1"]);
     assert!(found(&plan, "s2").note.contains("docker service update --constraint-add"), "{}", found(&plan, "s2").note);
