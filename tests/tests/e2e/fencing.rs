@@ -151,7 +151,11 @@ fn single_task_is_pid_1_and_keeps_its_terminal_signals_and_exit_code() {
     node.skep(&[&create[..], &check, &["busybox", "sh", "-c", script]].concat()).ok();
     swarm::wait_running(node, "db", 1);
     let container = swarm::container_of(node, "db");
-    assert!(!node.skep(&["exec", &container, "ps"]).ok().contains("skep"));
+    // A health check is a process of skep's until it calls exec.
+    wait_until(LIMIT, "a container without a process of skep's", || {
+        let processes = node.skep(&["exec", &container, "ps"]).ok();
+        if processes.contains("skep") { Err(processes) } else { Ok(()) }
+    });
     node.skep(&["kill", "--signal=USR1", &container]).ok();
     assert_eq!(node.skep(&["wait", &container]).ok(), "7");
     assert_eq!(node.skep(&["logs", &container]).ok(), "pid 1");
