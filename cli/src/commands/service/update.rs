@@ -53,7 +53,9 @@ pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, rollout_step: Ste
         changed_service.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         output::print_line(&args.service)?;
         let options = converge::WaitOptions::new(args.quiet, false, &args.limits);
-        converge::wait_unless_detached(&swarm, &[changed_service.id], args.detach, options).await?;
+        let ids = [changed_service.id];
+        converge::wait_unless_detached(&swarm, &ids, args.detach, options).await?;
+        converge::warn_of_volumes(&swarm, &ids, &changed_service.warnings).await;
         Ok(0)
     })
 }

@@ -13,7 +13,7 @@ use skep_engine::time::timestamp;
 use super::deploy::{release_options, start_release, wait_for_deploy};
 use super::plan;
 use crate::args::stack::{Diff, History, Rollback};
-use crate::commands::service::converge::WaitOptions;
+use crate::commands::service::converge::{self, WaitOptions};
 use crate::context::{self, Node};
 use crate::format::human;
 use crate::format::output::{self, List};
@@ -143,10 +143,12 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
             return plan::print_plan(&initial_plan, &args.format);
         }
         let replan = async || Ok(swarm.plan_stack_rollback(&args.stack, rollback_options, &pull_options).await?);
+        let plan_warnings = initial_plan.warnings.clone();
         let started_release = start_release(&swarm, initial_plan, replan, settings, &options, &pull_options).await?;
         if !args.detach {
             wait_for_deploy(&swarm, &started_release, wait_options).await?;
         }
+        converge::warn_of_volumes(&swarm, &started_release.deployed.services, &plan_warnings).await;
         Ok(0)
     })
 }
