@@ -19,13 +19,11 @@ pub(crate) fn generate(
         }
     }
     // The executor fills in and stores these.
-    for name in ["KeptVolumes", "DataVersion", "FoundVolume", "FoundMount"] {
+    for name in ["KeptVolumes", "FoundVolume", "FoundMount"] {
         builder = builder.type_attribute(format!(".skep.v1.{name}"), "#[non_exhaustive]");
     }
-    for name in ["KeptVolumes", "DataVersion"] {
-        let attributes = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
-        builder = builder.type_attribute(format!(".skep.v1.{name}"), attributes);
-    }
+    let attributes = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+    builder = builder.type_attribute(".skep.v1.KeptVolumes", attributes);
     let private_services = Vec::from_iter(current.services().filter(|service| !is_public_service(service, public)));
     for file in &mut descriptors.file {
         file.service.retain(|service| private_services.iter().any(|it| it.name() == service.name()));

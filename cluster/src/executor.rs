@@ -20,7 +20,7 @@ use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use crate::model::ProxyEntries;
-pub use crate::proto::{DataVersion, FoundMount, FoundVolume, KeptVolumes};
+pub use crate::proto::{FoundMount, FoundVolume, KeptVolumes};
 pub use acme::*;
 pub use dns::{DnsClient, DnsTiming};
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};

@@ -9,7 +9,7 @@ use super::placement::awaited_version;
 use super::{Entry, Inventory, SharedInventory, Volumes, is_asked};
 use crate::data_guard::waits_for_data;
 use crate::model::NodeId;
-use crate::proto::{DataVersion, KeptVolumes};
+use crate::proto::KeptVolumes;
 use crate::store::View;
 
 /// Each node is asked this often while a service names a volume.
@@ -20,13 +20,6 @@ const CONCURRENT_NODES: usize = 64;
 
 /// The reasons to keep volumes, by their names.
 type Names = Arc<BTreeMap<String, String>>;
-
-/// What a node has to keep. The names are the same for all nodes.
-#[derive(Clone, Default)]
-struct Kept {
-    names: Names,
-    newer: BTreeMap<String, DataVersion>,
-}
 
 pub(crate) struct Request {
     pub node_id: NodeId,
@@ -39,7 +32,7 @@ pub(crate) struct Request {
 
 #[derive(Default)]
 struct LastRequest {
-    kept: Kept,
+    names: Names,
     at: Duration,
     /// The node may have restarted with another disk when this changes.
     node_since_ns: i64,
@@ -94,7 +87,7 @@ impl Collector {
             let is_awaited =
                 entry.is_none_or(|it| Some(it.version) < awaited_version || it.refresh < inventory.refreshes);
             let last = self.last.entry(node.id.clone()).or_default();
-            let is_informed = Arc::ptr_eq(&last.kept.names, &names) && last.node_since_ns == node.status.since_ns;
+            let is_informed = Arc::ptr_eq(&last.names, &names) && last.node_since_ns == node.status.since_ns;
             let interval = match last.failures {
                 0 if awaited_volumes.iter().any(|name| inventory.volume(&node.id, name).is_some()) => ROUND,
                 0 if names.is_empty() => Duration::MAX,
@@ -104,14 +97,8 @@ impl Collector {
             if !is_awaited && is_informed && elapsed.saturating_sub(last.at) < interval {
                 continue;
             }
-            let own_names = entry.iter().flat_map(|entry| &entry.volumes).flat_map(|volumes| volumes.keys());
-            let newer =
-                own_names.filter_map(|name| Some((name.clone(), view.newer_data(view.volume_copy(name, &node.id)?)?)));
-            let newer: BTreeMap<_, _> = newer.collect();
-            let is_changed = !is_informed || last.failures > 0 || last.kept.newer != newer;
-            let kept = is_changed.then(|| KeptVolumes { names: BTreeMap::clone(&names), newer: newer.clone() });
-            (last.kept, last.at, last.node_since_ns) =
-                (Kept { names: names.clone(), newer }, elapsed, node.status.since_ns);
+            let kept = (!is_informed || last.failures > 0).then(|| KeptVolumes { names: BTreeMap::clone(&names) });
+            (last.names, last.at, last.node_since_ns) = (names.clone(), elapsed, node.status.since_ns);
             let entry = Entry { version: view.version(), refresh: inventory.refreshes, ..Entry::default() };
             // The task of a changed service may begin to wait while the request is under way.
             let is_awaited = is_awaited || inventory.reported_version(&node.id) < view.services_version();

@@ -1,4 +1,6 @@
-//! The rule for deletion: no prune removes a volume that a service's spec names, unless a newer copy of the same data is known to exist.
+//! The rule for deletion: no prune removes a volume that a service's spec names.
+//!
+//! That includes an outdated copy. A higher generation elsewhere does not prove that its writes are there: a restore raises it too.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +8,7 @@ use itertools::Itertools;
 
 use super::{DataMap, Inventory};
 use crate::model::{Node, NodeDescription, Service, TaskSpec};
-use crate::proto::{DataIdentity, DataProblem, DataVersion, KeptVolumes, Platform, VolumeCopy};
+use crate::proto::{KeptVolumes, Platform, VolumeCopy};
 use crate::releases::pending_specs;
 use crate::store::View;
 
@@ -15,11 +17,7 @@ const NAMED_SLOTS_MAX: usize = 3;
 
 impl KeptVolumes {
     /// Why no prune may remove this node's volume, if it is protected.
-    pub fn reason_to_keep(&self, name: &str, identity: Option<&DataIdentity>) -> Option<String> {
-        let versions = self.newer.get(name).zip(identity);
-        if versions.is_some_and(|(newer, own)| newer.id == own.id && newer.generation > own.generation) {
-            return None;
-        }
+    pub fn reason_to_keep(&self, name: &str) -> Option<String> {
         self.names.iter().find(|(pattern, _)| matches(pattern, name)).map(|(_, reason)| reason.clone())
     }
 }
@@ -76,23 +74,6 @@ pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String,
 }
 
 impl View {
-    /// The data of a superseded copy as a running node has it now, if that is newer.
-    pub(super) fn newer_data(&self, copy: &VolumeCopy) -> Option<DataVersion> {
-        self.newer_copy_of(&copy.name, self.data_identity(copy).filter(|_| self.is_superseded(copy))?)
-    }
-
-    /// A later state of this data in an intact copy on a running node.
-    pub(crate) fn newer_copy_of(&self, name: &str, old: &DataIdentity) -> Option<DataVersion> {
-        let intact_copies = self.copies_of_volume(name).filter(|other| {
-            self.node(&other.node_id).is_some_and(|node| !node.is_down())
-                && !other.is_unconfirmed
-                && self.probed_problem(other) == DataProblem::None
-        });
-        let mut identities = intact_copies.filter_map(|other| self.data_identity(other));
-        let newer = identities.find(|it| it.id == old.id && it.generation > old.generation)?;
-        Some(DataVersion { id: newer.id.clone(), generation: newer.generation })
-    }
-
     /// The rule for a recorded copy, which also reaches the nodes of older releases.
     pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
         let slot_names = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
@@ -104,6 +85,6 @@ impl View {
             return Some(format!("it has the data of {}", slot_names.join(", ")));
         }
         let (service, _) = self.copies_of_volume(&copy.name).find_map(|other| self.slots_keeping(other).next())?;
-        self.newer_data(copy).is_none().then(|| format!("service {} mounts it", service.name()))
+        Some(format!("service {} mounts it", service.name()))
     }
 }

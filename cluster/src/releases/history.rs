@@ -76,8 +76,7 @@ pub(crate) fn abort_release(view: &View, release: &Release, cause: &str, now_ns:
     let failure = if is_rolling_back { &mut release.rollback_failure } else { &mut release.failure };
     failure.get_or_insert(ReleaseFailure { cause: cause.to_owned(), ..ReleaseFailure::default() });
     end_release(&mut release, ReleaseState::Failed, now_ns);
-    let remove_plan_action = remove_record::<ReleaseData>(&plan_key(&release.stack));
-    vec![remove_plan_action, view.put_record(&release_key(&release.stack, release.number), release)]
+    vec![view.put_record(&release_key(&release.stack, release.number), release)]
 }
 
 /// Marks the active releases of a restored snapshot as failed, because their progress after the snapshot was taken is unknown.

@@ -2,7 +2,7 @@
 //! step or after a rollback.
 
 use super::{baseline, history, live_service};
-use crate::api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage};
+use crate::api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage, ReleaseState};
 use crate::error::Error;
 use crate::model::ServiceSpec;
 use crate::store::releases::is_active;
@@ -38,9 +38,15 @@ pub(crate) fn check_not_needed(
     Ok(())
 }
 
-/// The specs that running releases may still apply.
+/// The specs of the stacks' latest releases that have not succeeded, and those that running releases may return to.
 pub(crate) fn pending_specs(view: &View) -> impl Iterator<Item = ServiceSpec> {
-    view.latest_releases().filter(|it| is_active(it)).flat_map(|it| stored_specs(view, it).unwrap_or_default())
+    view.latest_releases().filter(|it| it.state() != ReleaseState::Succeeded).flat_map(|release| {
+        if is_active(release) {
+            return stored_specs(view, release).unwrap_or_default();
+        }
+        let plan: ReleasePlan = history::read_message(view, &history::plan_key(&release.stack)).unwrap_or_default();
+        plan.steps.into_iter().filter_map(|step| step.spec).map(ServiceSpec::from).collect()
+    })
 }
 
 /// The service specs that the release has yet to apply, and those that an atomic rollback would restore.

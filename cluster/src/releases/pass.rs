@@ -93,7 +93,10 @@ impl Pass<'_> {
         if is_active(&release) {
             return history::put_release(draft_transaction, release);
         }
-        draft_transaction.apply([remove_record::<ReleaseData>(&history::plan_key(&release.stack))]);
+        // Until a release succeeds, the plan tells which volumes the next attempt needs.
+        if release.state() == ReleaseState::Succeeded {
+            draft_transaction.apply([remove_record::<ReleaseData>(&history::plan_key(&release.stack))]);
+        }
         if release.state() != ReleaseState::Failed {
             (release.needed_blobs, release.baseline_images) = (Vec::new(), Vec::new());
             draft_transaction.apply([remove_record::<ReleaseData>(&history::baseline_key(&release.stack))]);

@@ -104,7 +104,7 @@ impl World {
     pub(super) fn is_kept(&self, node: &str, name: &str) -> bool {
         let disks = self.disks.as_ref().unwrap();
         let volume = &disks.by_node[node][name];
-        !volume.keep_reason.is_empty() || disks.kept[node].reason_to_keep(name, Some(&volume.data.identity)).is_some()
+        !volume.keep_reason.is_empty() || disks.kept[node].reason_to_keep(name).is_some()
     }
 
     /// Has the nodes report their volumes now, as a plan does.

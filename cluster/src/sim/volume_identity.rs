@@ -287,14 +287,14 @@ fn task_warns_if_replicas_share_a_volume_or_volume_data_is_left_on_another_node(
 }
 
 #[test]
-fn volume_copy_replaced_by_restore_is_unused_and_prunable() {
+fn volume_copy_replaced_by_restore_is_unused_and_kept_for_its_later_writes() {
     let mut world = world_with(3, stateful(1));
     world.cut("node0");
     switch(&mut world, VolumeOperationKind::Restore, &["data"]);
     world.heal("node0");
     world.ticks(CONVERGENCE_ROUNDS);
     world.refresh_inventory();
-    assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [false, true]);
+    assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [true, true]);
     world.remove_service("s").unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
     deploy(&mut world, "new", stateful(2));
@@ -315,7 +315,7 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
     world.apply(crate::volumes::remove_operation(&world.view, "data"));
     reboot(&mut world, |disk| *disk = before);
     world.refresh_inventory();
-    assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [false, true]);
+    assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [true, true]);
     world.remove_service("s").unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
     deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });

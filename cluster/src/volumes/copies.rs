@@ -6,7 +6,7 @@ use super::data;
 use super::role::was_restored;
 use crate::inventory::Inventory;
 use crate::model::{Node, NodeState, Service, Task, TaskSlot};
-use crate::proto::{DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
+use crate::proto::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
 use crate::store::{View, create, remove, update};
 
 /// Pending changes to the store's volume copy objects, collected so that each object is written once.
@@ -116,7 +116,9 @@ fn record_returned_copy(view: &View, inventory: &Inventory) -> Option<Vec<StoreA
     let mut volumes = inventory.idle_volumes(view).filter(|_| view.tracks_data() && !was_restored(view));
     volumes.find_map(|(node, name, volume)| {
         let identity = volume.identity.as_ref().filter(|_| view.volume_copy(name, &node.id).is_none())?;
-        view.newer_copy_of(name, identity).filter(|_| inventory.is_settled(view, &node.id, name))?;
+        if !has_newer_copy(view, name, identity) || !inventory.is_settled(view, &node.id, name) {
+            return None;
+        }
         let (identity, problem) = (Some(identity.clone()), DataProblem::Outdated.into());
         let (copy, data) = (
             node.new_volume_copy(name),
@@ -124,6 +126,18 @@ fn record_returned_copy(view: &View, inventory: &Inventory) -> Option<Vec<StoreA
         );
         Some(vec![view.put_record(&copy.id, data), create(copy)])
     })
+}
+
+/// Whether a running node has an intact copy with a later state of this data.
+fn has_newer_copy(view: &View, name: &str, old: &DataIdentity) -> bool {
+    let intact_copies = view.copies_of_volume(name).filter(|other| {
+        view.node(&other.node_id).is_some_and(|node| !node.is_down())
+            && !other.is_unconfirmed
+            && view.probed_problem(other) == DataProblem::None
+    });
+    intact_copies
+        .filter_map(|other| view.data_identity(other))
+        .any(|it| it.id == old.id && it.generation > old.generation)
 }
 
 /// When a replica takes over a volume from a deleted service, removes that service's other replica numbers from the volume's record.

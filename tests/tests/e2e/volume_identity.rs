@@ -243,7 +243,8 @@ fn volume_prune_keeps_moved_volume_when_stale_copy_reappears_on_old_node() {
     wait_output(node, "volume ls --all-nodes --format {{.Problem}}", "on node1 is an outdated copy");
     skep(node, "service scale -d db=0").ok();
     wait_no_containers(lab.node(2));
-    wait_output(node, "volume prune -af --all-nodes", "data");
+    skep(node, "volume prune -af --all-nodes").ok();
+    skep(node, "volume rm data").ok();
     assert_eq!([names(node), names(lab.node(2))].concat(), ["data"]);
     assert!(path(lab.node(2), "data").join("starts").exists());
 }

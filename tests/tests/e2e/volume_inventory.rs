@@ -105,6 +105,25 @@ fn prune_keeps_a_volume_that_a_running_release_will_mount() {
 }
 
 #[test]
+fn prune_keeps_the_volume_of_a_failed_release_until_one_succeeds() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    deploy(node, "--atomic", "shop", &stack_with(&["web"])).ok();
+    import(node, "orders", "imported");
+    let broken = "db: {image: busybox, command: 'false', volumes: ['orders:/data']}, web:";
+    let stack = stack_with(&["web"]).replace("web:", broken).replace("{data:", "{orders: {external: true}, data:");
+    deploy(node, "--atomic --timeout 3s", "shop", &stack).fails_saying(1, &["shop_db"]);
+    skep(node, "service inspect shop_db").fails_saying(1, &["shop_db"]);
+    let pruned = skep(node, "volume prune -af --all-nodes");
+    assert_warns(&skep(node, "volume prune -af"), &["volume orders was kept: a release gives it to service shop_db"]);
+    assert_eq!(read(node, "orders"), "imported", "{pruned}");
+
+    deploy(node, "--atomic", "shop", &stack_with(&["web"])).ok();
+    wait_output(node, "volume prune -af", "orders");
+}
+
+#[test]
 fn services_with_separate_copies_of_a_volume_are_joined_by_the_printed_command() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
@@ -140,6 +159,10 @@ fn anonymous_volume_of_a_task_with_affinity_is_a_warning_and_a_problem() {
     let deployed = deploy(node, "--atomic --resolve-image never", "shop", &stack.replace(":/data'", ":/data/pg'"));
     assert_eq!(deployed.code, 0, "{deployed}");
     wait_no_problems(node);
+
+    assert_warns(&skep(node, "stack rollback shop"), &warning);
+    skep(node, "service rollback shop_db").ok();
+    assert_warns(&skep(node, "service rollback shop_db"), &warning);
 }
 
 #[test]
@@ -226,6 +249,43 @@ mod extended {
     use skep_tests::volumes::format_root;
 
     use super::*;
+
+    #[test]
+    fn postgres_is_reported_in_an_image_volume_and_stays_with_its_data_when_shared_and_scaled() {
+        let lab = Lab::new(3).unwrap().patient();
+        lab.nodes.iter().for_each(|node| format_root(node, "ext4").unwrap());
+        let database = Database::postgres(&lab).unwrap();
+        swarm::form(&lab, 3);
+        let one = lab.node(1);
+        let home_of = |service: &str| {
+            let name = swarm::wait_running(one, service, 1).remove(0).node;
+            lab.nodes.iter().find(|node| node.name == name).unwrap()
+        };
+        let stack = format!(
+            "{}    x-skep: {{volume_affinity: true}}\n  reader: {SERVICE}\nvolumes: {{data: {{}}}}\n",
+            database.stack_services()
+        );
+        deploy(one, "--atomic", "shop", &stack).ok();
+        let home = home_of("shop_db");
+        database.assert_intact_on(home);
+        assert_eq!(home_of("shop_reader").name, home.name);
+
+        skep(one, &format!("node update --availability drain {}", home.name)).ok();
+        wait_output(one, "service ps --no-trunc shop_db", "its volumes are on");
+        skep(one, "service scale -d shop_db=2").ok();
+        skep(one, "service scale -d shop_db=1").ok();
+        skep(one, &format!("node update --availability active {}", home.name)).ok();
+        assert_eq!(home_of("shop_db").name, home.name);
+        skep(one, "stack rm --detach=false shop").ok();
+
+        skep(one, "create --name base --network none postgres true").ok();
+        one.skep(&["commit", "--change", "VOLUME /data", "base", "with-volume"]).ok();
+        let stack =
+            stack.replace("image: postgres", "image: with-volume").replacen("data:/data", "data:/var/lib/pg", 1);
+        let warning = "/data in blog_db is an anonymous volume";
+        assert_warns(&deploy(one, "--atomic --resolve-image never", "blog", &stack), &[warning]);
+        wait_output(one, "status", warning);
+    }
 
     #[test]
     fn postgres_keeps_its_data_through_a_migration_a_partition_and_a_restore_of_older_swarm_state() {

@@ -183,9 +183,6 @@ fn volumes_to_spare(
         let Some(copy) = volume.copy.as_ref().filter(|copy| copy.node_id == node_id) else { continue };
         if !volume.users.is_empty() || !volume.kept_for.is_empty() {
             spared_volumes.insert(copy.name.clone());
-        } else if !volume.problem.is_empty() {
-            // An outdated copy, of which the leader knows a newer one.
-            spared_volumes.remove(&copy.name);
         }
     }
     for operation in &volume_listing.operations {
@@ -230,6 +227,6 @@ mod tests {
         };
         let mounted = BTreeSet::from(["data".to_owned(), "unlocated".to_owned()]);
         let spared = ["a", "b", "c"].map(|node| Vec::from_iter(volumes_to_spare(&state, &mounted, node)).join(" "));
-        assert_eq!(spared, ["data unlocated", "ending moving unlocated", "data ending moving unlocated"]);
+        assert_eq!(spared, ["data unlocated", "data ending moving unlocated", "data ending moving unlocated"]);
     }
 }

@@ -10,16 +10,12 @@ use skep_cluster::executor::KeptVolumes;
 use skep_common::files::{self, Durability};
 use skep_runtime::{Runtime, Volume};
 
-use super::identity;
-
 /// A marker file beside a volume's data. Its content starts with the volume's name, so the mark stops applying when a move or a restore
 /// renames the volume.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mark {
     /// Why no prune may remove the volume.
     KeptFor,
-    /// The name of a job that mounts the volume, from a leader that sends no [`KeptVolumes`]. No prune may remove it.
-    Job,
     /// Holds the ID of the volume's data, if the volume contains files.
     HasFiles,
 }
@@ -28,7 +24,6 @@ impl Mark {
     fn path(self, volume: &Volume) -> PathBuf {
         volume.mountpoint.with_file_name(match self {
             Self::KeptFor => "kept-for",
-            Self::Job => "job",
             Self::HasFiles => "has-files",
         })
     }
@@ -72,13 +67,12 @@ fn kept_volumes_file(runtime: &Runtime) -> PathBuf {
     runtime.roots().root.join("volumes/.kept.json")
 }
 
-/// Stores the names that no prune may remove, also of volumes that do not exist yet. They replace the marks of jobs on `volumes`.
-pub(crate) fn store_kept_volumes(runtime: &Runtime, volumes: &[Volume], kept: &KeptVolumes) -> Result<()> {
+/// Stores the names that no prune may remove, also of volumes that do not exist yet.
+pub(crate) fn store_kept_volumes(runtime: &Runtime, kept: &KeptVolumes) -> Result<()> {
     let file = kept_volumes_file(runtime);
     if files::load(&file).ok().flatten().as_ref() != Some(kept) {
         files::store_with_reserve(&file, kept, Durability::Whole)?;
     }
-    volumes.iter().for_each(|volume| Mark::Job.write_or_log(volume, ""));
     Ok(())
 }
 
@@ -99,8 +93,7 @@ pub fn reason_to_keep(runtime: &Runtime, volume: &Volume) -> Result<String> {
         let reason = "the leader has not said which volumes the swarm needs; it must run this release and reach port 7946/tcp here";
         return Ok(if volume.anonymous { "" } else { reason }.to_owned());
     };
-    let identity = identity::read_unless_damaged(&runtime.volumes(), &volume.name)?;
-    Ok(kept.reason_to_keep(&volume.name, identity.as_ref()).unwrap_or_default())
+    Ok(kept.reason_to_keep(&volume.name).unwrap_or_default())
 }
 
 /// Gives the leader a moment to say which volumes the swarm needs, if it has not yet, as just after a join.
@@ -111,20 +104,16 @@ pub fn await_kept_volumes(runtime: &Runtime) {
     }
 }
 
-/// Why a volume's marks say that the swarm needs it; empty if they do not.
+/// Why a volume's mark says that the swarm needs it; empty if it does not. [`reason_to_keep`] also goes by its name.
 pub fn prune_protection(volume: &Volume) -> Result<String> {
-    let (keep_reason, job) = (Mark::KeptFor.read(volume)?, Mark::Job.read(volume)?);
-    Ok(if keep_reason.is_empty() && !job.is_empty() { format!("the job {job} uses it") } else { keep_reason })
+    Mark::KeptFor.read(volume)
 }
 
 /// Lets prunes remove the swarm's volumes, because this node is leaving it.
 pub(crate) fn end_prune_protection(runtime: &Runtime) {
     remove_kept_volumes(runtime);
     match runtime.volumes().list() {
-        Ok(volumes) => volumes.iter().for_each(|volume| {
-            Mark::KeptFor.write_or_log(volume, "");
-            Mark::Job.write_or_log(volume, "");
-        }),
+        Ok(volumes) => volumes.iter().for_each(|volume| Mark::KeptFor.write_or_log(volume, "")),
         Err(error) => tracing::warn!(%error, "cannot remove the swarm's marks from the volumes"),
     }
 }

@@ -49,13 +49,14 @@ impl Swarm {
         }
     }
 
-    /// A prune may remove a volume that a spec names only if another node has the same data.
+    /// A prune may remove a volume that a spec names only if another node has all its writes.
     pub(super) fn judge_pruned(&self, oracle: &mut Oracle, node: &str, name: &str, volume: &Volume) {
         let services = self.world.view.services().values().filter(|service| !service.pending_delete);
         let is_named = services.into_iter().any(|service| self.may_mount(service.name(), name));
         let mut others =
             self.hosts.iter().filter(|(other, _)| *other != node).filter_map(|(_, host)| host.disk.get(name));
-        if is_named && !volume.files.writes.is_empty() && !others.any(|other| other.files.is_related(&volume.files)) {
+        let has_all_writes = |other: &Volume| other.files.writes.is_superset(&volume.files.writes);
+        if is_named && !volume.files.writes.is_empty() && !others.any(has_all_writes) {
             oracle.violate(Invariant::PruneKeepsNamedVolume, format!("{name} {:?} on {node}", volume.files.writes));
         }
     }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use skep_base::error::{Error, Result, chain_of};
 use skep_base::host::hostname;
 use skep_cluster::api::{
-    DataFinding, DataIdentity, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult, VolumeSurvey,
+    DataFinding, DataIdentity, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult,
 };
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
@@ -38,21 +38,19 @@ pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeS
             Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
         }
     }
-    match probe_request.survey.as_ref().map(|inventory_request| survey_volumes(runtime, inventory_request)).transpose()
-    {
+    match probe_request.survey.as_ref().map(|_| survey_volumes(runtime)).transpose() {
         Ok(protected_volumes) => probe_findings.protected = protected_volumes.unwrap_or_default(),
         Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
     }
     Ok(VolumeStepResult { probe: Some(probe_findings), ..result })
 }
 
-/// For a leader that keeps no inventory, marks the volumes that jobs mount. Returns the data ID and generation of each volume
+/// Answers a leader that keeps no inventory, under which a prune keeps all named volumes. Returns the data ID and generation of each volume
 /// that is protected from pruning for a service, skipping volumes where they cannot be read.
-fn survey_volumes(runtime: &Runtime, survey: &VolumeSurvey) -> Result<BTreeMap<String, DataIdentity>> {
+fn survey_volumes(runtime: &Runtime) -> Result<BTreeMap<String, DataIdentity>> {
     let mut protected_volumes = BTreeMap::new();
     marks::remove_kept_volumes(runtime);
     for volume in runtime.volumes().list()? {
-        Mark::Job.write_or_log(&volume, survey.jobs.get(&volume.name).map_or("", String::as_str));
         if Mark::KeptFor.read(&volume).is_ok_and(|reason| !reason.is_empty())
             && let Ok(Some(identity)) = identity::read(&runtime.volumes(), &volume.name)
         {

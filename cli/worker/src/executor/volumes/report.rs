@@ -14,7 +14,7 @@ use crate::volume_data::{OWNER_LABELS, identity, marks};
 pub(super) fn report(runtime: &Runtime, kept: Option<&KeptVolumes>) -> Result<BTreeMap<String, FoundVolume>> {
     let volumes = runtime.volumes().list()?;
     if let Some(kept) = kept {
-        marks::store_kept_volumes(runtime, &volumes, kept)?;
+        marks::store_kept_volumes(runtime, kept)?;
     }
     let mut mounts: BTreeMap<String, Vec<FoundMount>> = BTreeMap::new();
     for container in runtime.list(false)? {

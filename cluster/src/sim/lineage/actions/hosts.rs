@@ -63,7 +63,7 @@ impl Operator {
             let mut disk = self.swarm.hosts[&node].disk.clone();
             disk.retain(|name, volume| {
                 let is_kept = !volume.keep_reason.is_empty()
-                    || self.swarm.hosts[&node].kept.reason_to_keep(name, Some(&volume.data.identity)).is_some()
+                    || self.swarm.hosts[&node].kept.reason_to_keep(name).is_some()
                     || self.swarm.is_mounted(&node, name);
                 if !is_kept {
                     self.swarm.judge_pruned(&mut self.oracle, &node, name, volume);
