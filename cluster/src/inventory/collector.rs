@@ -42,7 +42,7 @@ struct LastRequest {
 pub(crate) struct Collector {
     inventory: SharedInventory,
     /// The kept names, and the state from which they come.
-    names: Option<([u64; 3], Names)>,
+    names: Option<([u64; 5], Names)>,
     last: BTreeMap<NodeId, LastRequest>,
     busy_nodes: BTreeSet<NodeId>,
 }
@@ -54,8 +54,10 @@ impl Collector {
 
     /// Returns the same allocation for as long as the names are the same.
     fn current_names(&mut self, view: &View, inventory: &Inventory, elapsed: Duration) -> Names {
-        // Releases and the tasks' warnings count too, and are read once in a round.
-        let state = [view.services_version(), inventory.refreshes, elapsed.as_secs() / ROUND.as_secs()];
+        // Unused volumes count too. They are read when a node first reports, and once in a period.
+        let releases = view.latest_releases().map(|it| it.number << 8 | u64::from(it.state.unsigned_abs())).sum();
+        let (reports, period) = (inventory.reports(view).count() as u64, elapsed.as_secs() / PERIOD.as_secs());
+        let state = [view.services_version(), inventory.refreshes, releases, reports, period];
         let names = match self.names.take() {
             Some((earlier_state, names)) if earlier_state == state => names,
             earlier => {

@@ -50,8 +50,8 @@ pub(super) fn name_patterns<'a>(service: &'a Service, spec: &'a TaskSpec) -> imp
     })
 }
 
-/// For [`KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes. So does an unused volume that a task's
-/// warning advises to mount.
+/// For [`KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes. So does the unused volume
+/// that a service's volume has probably replaced.
 pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String, String> {
     let (data, mut names) = (DataMap::new(view, inventory), BTreeMap::new());
     for service in pending_specs(view).map(|spec| Service { spec, ..Service::default() }) {
@@ -59,11 +59,14 @@ pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String,
         names.extend(name_patterns(&service, &service.spec.task).map(|pattern| (pattern, reason())));
     }
     for service in view.services().values().filter(|service| !service.pending_delete) {
-        let tasks = service.spec.task.data_mounts().take(1).flat_map(|_| view.tasks_of_service(&service.id));
-        for task in tasks.filter(|task| task.is_desired_to_run() && !task.volume_warning.is_empty()) {
-            let own_names = task.volume_names(view.node_of(task));
-            let advised = own_names.iter().filter_map(|name| data.probable_predecessor(service, task, name));
-            names.extend(advised.map(|(name, _)| (name.to_owned(), format!("service {} may need it", service.name()))));
+        let slots = service.spec.task.data_mounts().take(1).flat_map(|_| data.slots_of(service).into_iter().chain([1]));
+        for slot in slots.unique() {
+            for name in service.sample_task(slot).writable_volume_names(None) {
+                let reason = || format!("service {} has replaced it by {name}, and may need its data", service.name());
+                names.extend(
+                    data.older_predecessors(service, slot, &name).map(|old_name| (old_name.to_owned(), reason())),
+                );
+            }
         }
         for spec in std::iter::once(&service.spec).chain(&service.previous_spec) {
             let reason = || format!("service {} mounts it", service.name());

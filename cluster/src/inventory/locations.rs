@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Inventory;
+use super::predecessors::ByKey;
 use crate::model::{Node, Service, Task};
 use crate::proto::{DataIdentity, FoundMount, FoundVolume, VolumeCopy};
 use crate::store::{ServiceSlot, View};
@@ -57,11 +58,13 @@ pub(crate) struct DataMap<'a> {
     new_claims: Claims<'a>,
     /// The patterns of the names that services mount now, each with its service.
     patterns: OnceCell<Vec<(String, &'a Service)>>,
+    pub(super) by_key: OnceCell<ByKey<'a>>,
 }
 
 impl<'a> DataMap<'a> {
     pub(crate) fn new(view: &'a View, inventory: &'a Inventory) -> Self {
-        Self { view, inventory, claims: OnceCell::new(), new_claims: Claims::new(), patterns: OnceCell::new() }
+        let (claims, patterns, by_key) = Default::default();
+        Self { view, inventory, claims, new_claims: Claims::new(), patterns, by_key }
     }
 
     fn services(&self) -> impl Iterator<Item = &'a Service> + use<'a> {

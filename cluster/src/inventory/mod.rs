@@ -8,6 +8,7 @@ mod findings;
 mod kept;
 mod locations;
 mod placement;
+mod predecessors;
 mod warnings;
 
 use std::collections::BTreeMap;

@@ -3,7 +3,6 @@
 use super::locations::{DataMap, Location};
 use crate::data_guard::use_command;
 use crate::model::{Node, Service, Task};
-use crate::store::releases::STACK_LABEL;
 
 impl<'a> DataMap<'a> {
     /// The warning for a task that is assigned to `node`; empty if its volumes there are the ones that it means.
@@ -107,52 +106,12 @@ impl<'a> DataMap<'a> {
     }
 
     fn renamed_volume_warning(&self, service: &Service, task: &Task, name: &str) -> Option<String> {
-        let (old_name, node_id) = self.probable_predecessor(service, task, name)?;
+        let (old_name, node_id) = self.predecessors(service, task.slot, name).next()?;
         Some(format!(
             "volume {name} starts empty, while the unused volume {old_name} on {} has data; to keep that data, mount {old_name} \
              instead, with `name: {old_name}` in a stack file",
             self.view.node_name(node_id)
         ))
-    }
-
-    /// Finds unused data under the name that a task's volume probably had: the slot's earlier volume, or the volume with the same key in
-    /// another stack or in none. Returns that name and the node's ID.
-    pub(super) fn probable_predecessor(
-        &self,
-        service: &Service,
-        task: &Task,
-        name: &str,
-    ) -> Option<(&'a str, &'a str)> {
-        let view = self.view;
-        let stack = service.spec.annotations.labels.get(STACK_LABEL).map(|stack| format!("{stack}_"));
-        let is_unused = |old_name: &str, node_id: &str| {
-            let found = self.inventory.volume(node_id, old_name);
-            let is_idle = found.is_none_or(|it| it.mounts.iter().all(|mount| !mount.task_id.is_empty()));
-            is_idle
-                && self.services_mounting(old_name).next().is_none()
-                && self.locations(old_name).iter().any(|it| it.node_id == node_id && it.has_data && !it.is_outdated)
-        };
-        let is_earlier_slot = |(user, slot): (&str, u64)| {
-            let was_in_stack =
-                || stack.as_ref().is_some_and(|it| user.starts_with(it)) && view.existing_service(user).is_none();
-            slot == task.slot && (user == service.name() || was_in_stack())
-        };
-        let earlier_copies = view.volume_copies().values().filter(|copy| copy.parsed_slots().any(is_earlier_slot));
-        let key = stack.as_ref().and_then(|stack| name.strip_prefix(stack));
-        let same_key = key.into_iter().flat_map(|key| {
-            let volumes = self.inventory.reports(view).flat_map(|(node, all)| all.iter().map(move |it| (node, it)));
-            volumes.filter_map(move |(node, (old_name, volume))| {
-                // An imported volume has no labels.
-                let prefix = old_name.strip_suffix(key)?;
-                let has_key = match volume.stack.as_str() {
-                    "" => prefix.is_empty() || prefix.ends_with('_'),
-                    old_stack => prefix.strip_suffix('_') == Some(old_stack),
-                };
-                has_key.then_some((old_name.as_str(), node.id.as_str()))
-            })
-        });
-        let mut candidates = earlier_copies.map(|copy| (copy.name.as_str(), copy.node_id.as_str())).chain(same_key);
-        candidates.find(|(old_name, node_id)| view.node(node_id).is_some() && is_unused(old_name, node_id))
     }
 
     /// The warning for a replica with affinity that begins to write to another replica's volume, unless constraints ask for that.

@@ -6,7 +6,7 @@ use super::nodes::{NodeInfo, collect_node_infos};
 use super::reasons::explain_unschedulable;
 use crate::api::{DataProblem, VolumeCopy, VolumeOperation};
 use crate::data_guard;
-use crate::model::{Node, NodeId, Task, TaskReason, TaskState};
+use crate::model::{Node, NodeId, Service, Task, TaskReason, TaskState};
 use crate::store::{ServiceSlot, View};
 
 /// Why a task must not start on this node yet.
@@ -24,7 +24,7 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         let text = format!("waits for the {kind} of volume {volumes}: see `skep volume ps`");
         return Some((TaskReason::VolumeOperation, text));
     }
-    if let Some(problem) = view.blocking_problem(task, node) {
+    if let Some(problem) = view.blocking_problem(task, node).or_else(|| find_second_instance(view, task, node)) {
         return Some((TaskReason::DataUnavailable, problem));
     }
     let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
@@ -59,6 +59,35 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
             format!("waits until task {writing_task_name} has stopped writing to its volumes"),
         ))
     })
+}
+
+/// Says why a `single` task must wait if another `single` service runs the same program on its volume, as after a rename. Between that
+/// service's tasks the older service has the volume, so that the two never start at once.
+fn find_second_instance(view: &View, task: &Task, node: &Node) -> Option<String> {
+    let service = view.services().get(&task.service_id).filter(|_| task.spec.single)?;
+    let others = view.services().values().filter(|it| it.id != service.id && it.spec.task.single && !it.pending_delete);
+    let holds_volume = |other: &Service, other_task: &Task| {
+        let is_next = other_task.is_desired_to_run()
+            && other.node_holding_slot_volumes(other_task.slot) == Some(node.id.as_str())
+            && (other.meta.created_at_ns, &other.id) < (service.meta.created_at_ns, &service.id);
+        (is_next || other_task.node_id == node.id && other_task.is_on_its_node())
+            && program_of(other_task) == program_of(task)
+            && task.shares_writable_volume(other_task, Some(node))
+    };
+    let other =
+        others.into_iter().find(|other| view.tasks_of_service(&other.id).any(|it| holds_volume(other, it)))?.name();
+    Some(format!(
+        "the `single` service {other} runs the same program on this task's volume: remove that service, or give this one a volume of \
+         its own"
+    ))
+}
+
+/// The image without its version, the command and the arguments.
+fn program_of(task: &Task) -> (&str, &[String], &[String]) {
+    let container = &task.spec.container;
+    let name = container.image.split('@').next().unwrap_or_default();
+    let name = name.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
+    (name, &container.command, &container.args)
 }
 
 /// Finds a task that is shutting down but may still write to the volumes of `task`. It belongs either to a removed service, or to the same

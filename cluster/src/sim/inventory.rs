@@ -96,6 +96,8 @@ fn task_waits_among_several_copies_until_one_is_chosen() {
     assert_eq!(data_ids(&mut world, "s")[&1], "node2");
     assert_eq!(problems(&mut world), "");
     assert!(world.is_kept("node1", "data"), "it is other data, not an earlier state");
+    use_existing(&mut world, "node1").unwrap();
+    assert_contains(&problems(&mut world), "--from node1 --to node2 --replace");
     assert_contains(&use_existing(&mut world, "node1").unwrap_err(), "--from node1 --to node2 --replace");
 }
 
@@ -175,6 +177,7 @@ fn two_single_services_on_one_volume_are_a_problem() {
     let mut world = world_with(2, spec.clone());
     deploy(&mut world, "sidecar", stateful(1));
     assert_eq!(problems(&mut world), "");
+    spec.task.container.args.push("--other".into());
     deploy(&mut world, "renamed", spec);
     assert_contains(&problems(&mut world), "renamed and s both write to volume data");
 }
@@ -241,7 +244,34 @@ fn renamed_stack_is_warned_of_its_unused_volume_and_a_preview_is_not() {
     assert!(world.is_kept("node0", "shop_data"));
     world.update_service("store_db", image("db2")).unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
-    assert!(world.up("store_db")[0].volume_warning.is_empty() && !world.is_kept("node0", "shop_data"));
+    assert!(world.up("store_db")[0].volume_warning.is_empty());
+    world.update_service("store_db", scale(0)).unwrap();
+    world.ticks(60);
+    assert!(world.is_kept("node0", "shop_data"), "nobody has said that the data is not needed");
+    for service in ["store_db", "preview_db"] {
+        world.remove_service(service).unwrap();
+    }
+    world.ticks(CONVERGENCE_ROUNDS);
+    assert!(!world.is_kept("node0", "shop_data"));
+}
+
+#[test]
+fn second_single_service_with_the_same_program_waits_for_the_first_to_go() {
+    let mut spec = stateful(1);
+    spec.task.single = true;
+    let mut world = world_with(2, spec.clone());
+    assert_contains(&plan_warnings(&mut world, "renamed", spec.clone()), "service s runs the same program");
+    deploy(&mut world, "renamed", spec.clone());
+    change(&mut world, |spec| spec.task.container.env.push("A=b".into()));
+    assert_waits(&world, "renamed", "service s runs the same program");
+    assert_eq!(nodes_of(&world, "s"), ["node0"]);
+
+    spec.task.container.args.push("backup".into());
+    deploy(&mut world, "sidecar", spec);
+    assert_eq!(nodes_of(&world, "sidecar"), ["node0"]);
+    world.remove_service("s").unwrap();
+    world.ticks(CONVERGENCE_ROUNDS);
+    assert_eq!(nodes_of(&world, "renamed"), ["node0"]);
 }
 
 #[test]

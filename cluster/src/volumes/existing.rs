@@ -78,13 +78,16 @@ pub(crate) fn choose(
         .sorted_by_key(|it| (!is_here(it), has_copy(it), it.1))
         .unique_by(|it| (it.0.id.clone(), (is_displaced(it) && chosen.is_used_by(it.0)).then_some(it.1)))
         .collect_vec();
-    if let Some(used) = locations.iter().find(|it| !it.users.is_empty() && takers.is_empty() && chosen.users.is_empty())
-    {
-        return Err(Error::conflict(format!(
-            "{} uses volume {name} on {used_host}: to replace that, run `skep volume move {name} --from {host} --to {used_host} --replace`",
-            used.users[0].0.name(),
-            used_host = used.hostname
-        )));
+    let used = locations.iter().find(|it| !it.users.is_empty() && takers.is_empty() && chosen.users.is_empty());
+    if let Some(used) = used {
+        let (user, used_host) = (used.users[0].0.name(), used.hostname);
+        let advice = format!(
+            "{user} uses volume {name} on {used_host}: to replace that, run `skep volume move {name} --from {host} --to {used_host} --replace`"
+        );
+        // An outdated copy can be moved only once it counts as separate data.
+        let outdated = chosen.record.filter(|copy| view.is_superseded(copy)).ok_or_else(|| Error::conflict(&advice))?;
+        let actions = Vec::from_iter(edit_record(view, &outdated.id, |data| data.is_loss_accepted = true));
+        return Ok((actions, vec![format!("volume {name} on {host} is now separate data"), advice]));
     }
     let slot_names = takers.iter().map(|(service, slot)| format!("{}.{slot}", service.name())).collect_vec();
     let (mut edits, mut actions, mut notes) = (CopyEdits::new(view), Vec::new(), Vec::new());

@@ -115,12 +115,59 @@ fn prune_keeps_the_volume_of_a_failed_release_until_one_succeeds() {
     let stack = stack_with(&["web"]).replace("web:", broken).replace("{data:", "{orders: {external: true}, data:");
     deploy(node, "--atomic --timeout 3s", "shop", &stack).fails_saying(1, &["shop_db"]);
     skep(node, "service inspect shop_db").fails_saying(1, &["shop_db"]);
+    wait_until(LIMIT, "only the release to protect the volume", || {
+        let pruned = skep(node, "volume prune -af");
+        pruned.stderr.contains("a release gives it to service shop_db").then_some(()).ok_or(pruned.to_string())
+    });
     let pruned = skep(node, "volume prune -af --all-nodes");
-    assert_warns(&skep(node, "volume prune -af"), &["volume orders was kept: a release gives it to service shop_db"]);
     assert_eq!(read(node, "orders"), "imported", "{pruned}");
 
     deploy(node, "--atomic", "shop", &stack_with(&["web"])).ok();
     wait_output(node, "volume prune -af", "orders");
+}
+
+#[test]
+fn prune_keeps_the_volume_of_a_renamed_stack_but_not_that_of_a_preview() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    for (stack, stays) in [("shop", false), ("store", true), ("preview", false)] {
+        deploy(node, "--detach=false", stack, &stack_with(&["db"])).ok();
+        write(node, &format!("{stack}_data"), stack);
+        if !stays {
+            skep(node, &format!("stack rm --detach=false {stack}")).ok();
+        }
+    }
+    skep(node, "service update --force store_db").ok();
+    wait_output(node, "volume prune -af", "preview_data");
+    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept: service store_db has replaced it"]);
+}
+
+#[test]
+fn copy_that_a_restore_has_replaced_is_brought_back_by_the_printed_commands() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let (one, two) = (lab.node(1), lab.node(2));
+    Repository::directory(&lab).registered(one);
+    import(two, "shop_data", "saved");
+    deploy(one, "--atomic", "shop", &stack_with(&["db"])).ok();
+    skep(one, "volume backup shop_data --target offsite").ok();
+    write(two, "shop_data", "later");
+    two.partition().unwrap();
+    swarm::wait_status(one, "node2", "Down");
+    skep(one, "node rm --force node2").ok();
+    skep(one, "volume restore shop_data --target offsite --node node1").ok();
+    two.heal().unwrap();
+    skep(two, "swarm leave --force").ok();
+    swarm::join(one, two, "worker").ok();
+    wait_output(one, "volume ls --all-nodes --format {{.Problem}}", "on node2 is an outdated copy");
+    skep(one, "volume prune -af --all-nodes").ok();
+
+    let remedy = "volume move shop_data --from node2 --to node1 --replace";
+    let chosen = skep(one, "volume use-existing shop_data --from node2");
+    assert!(chosen.code == 0 && chosen.to_string().contains(remedy), "{chosen}");
+    wait_until(LIMIT, "the move", || skep(one, remedy).success().map_err(|error| error.to_string()));
+    assert_eq!(read(one, "shop_data"), "later");
 }
 
 #[test]
