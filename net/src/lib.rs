@@ -32,6 +32,7 @@ pub use files::NetPaths;
 pub use host::input_firewall::diagnose_proxy_ports;
 pub use host::rootless::lacks_network_admin_rights;
 pub use kernel::descriptors::raise_open_file_limit;
+pub use kernel::idle_bridge::remove_idle_bridge;
 pub use kernel::move_links::move_links;
 pub use kernel::netns::in_namespace;
 pub use model::endpoints::Endpoints;

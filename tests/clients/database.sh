@@ -53,7 +53,8 @@ else
 fi
 sql 'create table if not exists commits (id integer primary key)'
 
-writer=$(hostname)
+# A container that is started again is another writer.
+writer=$(hostname)+$(cut -c -8 /proc/sys/kernel/random/uuid)
 while sleep 0.02; do
     echo "insert into commits select coalesce(max(id), 0) + 1 from commits; select max(id), '$writer' from commits;"
 done | sql >>/witness/acknowledged &

@@ -84,6 +84,23 @@ impl Database {
         self.assert_intact_on(node);
     }
 
+    /// The end of a `docker run` or `docker service create` command line for the database, with the volume `data`.
+    #[must_use]
+    pub fn docker_arguments(&self) -> String {
+        let (engine, witness) = (self.engine, self.witness.display());
+        format!("--mount src=data,dst=/data --mount type=bind,src={witness},dst=/witness {engine} sh {SCRIPT} {engine}")
+    }
+
+    /// Waits until any writer has made more commits.
+    ///
+    /// # Panics
+    /// When none does.
+    #[track_caller]
+    pub fn wait_for_commits(&self) {
+        let before = self.log().len();
+        wait_until(LIMIT, "commits", || (self.log().len() > before + 5).then_some(()).ok_or(String::new()));
+    }
+
     /// The `services` section of a stack file: `db`, with the volume `data`.
     #[must_use]
     pub fn stack_services(&self) -> String {
@@ -129,8 +146,9 @@ impl Database {
         wait_until(LIMIT, &format!("commits on {}", node.name), || {
             let log = self.log();
             let (_, writer) = log.iter().skip(before + 2).next_back().ok_or("there are no new commits")?;
+            let hostname = writer.split('+').next().unwrap_or_default();
             let is_writer =
-                |name: &String| node.skep(&["inspect", "-f", "{{.Config.Hostname}}", name]).stdout.trim() == writer;
+                |name: &String| node.skep(&["inspect", "-f", "{{.Config.Hostname}}", name]).stdout.trim() == hostname;
             swarm::containers(node).into_iter().find(is_writer).ok_or(format!("{writer} runs elsewhere"))
         })
     }

@@ -3,10 +3,12 @@
 use std::fs::{self, File};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::Finished;
 use crate::api::finish;
@@ -18,7 +20,10 @@ pub struct Dockerd {
     /// The socket that clients connect to.
     pub socket: PathBuf,
     node: Node,
-    daemon: Child,
+    /// Docker's data root.
+    pub root: PathBuf,
+    command: Command,
+    daemon: Option<Child>,
 }
 
 impl Dockerd {
@@ -35,7 +40,7 @@ impl Dockerd {
     /// # Errors
     /// The daemon cannot be started, or does not respond.
     pub fn start_program(program: &Path, lab: &Lab, node: &Node, options: &[&str]) -> Result<Self> {
-        let directory = lab.directory().join("docker");
+        let directory = lab.directory().join(&node.name).join("docker");
         let mut daemon = node.namespace.command();
         daemon.arg(program);
         for (option, name) in [("--data-root", "data"), ("--exec-root", "exec"), ("--pidfile", "pid")] {
@@ -49,14 +54,45 @@ impl Dockerd {
         daemon.args(["--cgroup-parent", &node.cgroup_parent, &mirror, &plain]).args(options);
         daemon.arg(format!("--host=unix://{}", socket.display()));
         daemon.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let daemon = daemon.spawn().context("cannot start dockerd: run `make deps`")?;
-        let started = Self { socket, node: node.clone(), daemon };
-        let mut try_connect = || UnixStream::connect(&started.socket).map(drop).map_err(|error| error.to_string());
-        try_until(Duration::from_secs(90), &mut try_connect).map_err(|reason| {
-            let log = fs::read_to_string(directory.join("log")).unwrap_or_default();
+        let mut dockerd =
+            Self { socket, node: node.clone(), root: directory.join("data"), command: daemon, daemon: None };
+        dockerd.start_again()?;
+        dockerd.wait_until_ready()?;
+        Ok(dockerd)
+    }
+
+    /// Starts the daemon after [`Self::stop`], without waiting: a worker responds only once it has reached a manager.
+    ///
+    /// # Errors
+    /// The daemon cannot be started.
+    pub fn start_again(&mut self) -> Result<()> {
+        self.daemon = Some(self.command.spawn().context("cannot start dockerd: run `make deps`")?);
+        Ok(())
+    }
+
+    /// Waits until the daemon responds.
+    ///
+    /// # Errors
+    /// It does not.
+    pub fn wait_until_ready(&self) -> Result<()> {
+        let mut try_info = || {
+            UnixStream::connect(&self.socket).map_err(|error| error.to_string())?;
+            self.docker(&["info"]).success().map(drop).map_err(|error| error.to_string())
+        };
+        try_until(Duration::from_secs(90), &mut try_info).map_err(|reason| {
+            let log = fs::read_to_string(self.socket.with_file_name("log")).unwrap_or_default();
             anyhow!("dockerd does not answer: {reason}\n{log}")
-        })?;
-        Ok(started)
+        })
+    }
+
+    /// Shuts the daemon down as systemd does, which stops its containers.
+    ///
+    /// # Errors
+    /// It is not running.
+    pub fn stop(&mut self) -> Result<()> {
+        let mut daemon = self.daemon.take().context("dockerd is not running")?;
+        kill(Pid::from_raw(i32::try_from(daemon.id())?), Signal::SIGTERM)?;
+        Ok(daemon.wait().map(drop)?)
     }
 
     /// The daemon's address in `DOCKER_HOST` format.
@@ -77,7 +113,9 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        self.daemon.kill().ok();
-        self.daemon.wait().ok();
+        if let Some(daemon) = &mut self.daemon {
+            daemon.kill().ok();
+            daemon.wait().ok();
+        }
     }
 }

@@ -19,8 +19,8 @@ use crate::error::{Error, Result};
 const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entries that skep creates in its data root. The Debian package's postrm has the same list.
-const DATA_ENTRIES: &str = "advertised.json agent.log agent.log.1 build-cache builds cdi containers images leases networks proxy \
-    shims.log shims.log.1 swarm swarm.lock swarm.new swarm.old upgrade-snapshots volumes";
+const DATA_ENTRIES: &str = "advertised.json agent.log agent.log.1 build-cache builds cdi containers images leases migration networks \
+    proxy shims.log shims.log.1 swarm swarm.lock swarm.new swarm.old upgrade-snapshots volumes";
 /// The entries that skep creates in its run root.
 const RUN_ENTRIES: &str = "ahead boot_id build-cache builds containers dashboard.sock data-root dial-stdio.sock dns docker-sockets \
     docker.sock ended events filters known.json leases net netns proxy proxy.empty recover.json recover.lock swarm upgrade.lock \

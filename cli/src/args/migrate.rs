@@ -14,6 +14,9 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Docker {
+    /// Stop what skep runs in Docker's place, and return the volumes that have changed
+    #[arg(long, conflicts_with_all = ["switch", "start", "live", "only"])]
+    pub back: bool,
     /// Print the migration plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -32,9 +35,12 @@ pub(crate) struct Docker {
     /// Migrate only these types: "images", "volumes", "networks", "containers", "swarm"
     #[arg(long, value_name = "list", value_delimiter = ',')]
     pub only: Vec<String>,
-    /// Start containers and services that are no longer running in Docker
+    /// Start the containers and services that an earlier run saw running, and that Docker no longer runs
     #[arg(long)]
     pub start: bool,
+    /// After dockerd has stopped, copy what has changed and start what was running
+    #[arg(long, conflicts_with = "live")]
+    pub switch: bool,
     /// Copy volume data ("copy"), or mount it from Docker's directory ("reference")
     #[arg(long, value_name = "string", default_value = "copy")]
     pub volumes: String,

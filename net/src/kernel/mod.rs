@@ -2,6 +2,7 @@
 
 pub(crate) mod descriptors;
 pub(crate) mod host_links;
+pub(crate) mod idle_bridge;
 pub(crate) mod ipvs;
 pub(crate) mod move_links;
 pub(crate) mod netlink;

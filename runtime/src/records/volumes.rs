@@ -15,6 +15,7 @@
 //! Where it has options, `_data` is where [something else](crate::lifecycle::volumes) is mounted.
 //! Invariant: a volume that a container's record names is not removed, except by a move. That container never starts again.
 
+mod held;
 pub(crate) mod identity;
 pub(crate) mod locks;
 mod move_source;
@@ -133,6 +134,11 @@ impl Volumes {
         is_anonymous: bool,
         source: &Path,
     ) -> Result<Volume> {
+        self.create_filled(name, |directory| copy_volume(source, directory, labels, is_anonymous))
+    }
+
+    /// Atomically creates a volume from the directory that `fill` creates, unless the volume exists.
+    fn create_filled(&self, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<Volume> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         // Use a separate lock from the global volume lock, because copying can take a long time.
         let _copy_lock = FileLock::exclusive(&self.directory().join(".copy.lock"))?;
@@ -142,8 +148,7 @@ impl Volumes {
         let copy_dir = self.directory().join(".copy");
         // Remove the leftovers of a copy that was killed.
         files::remove_tree(&copy_dir)?;
-        let create_result = copy_volume(source, &copy_dir, labels, is_anonymous)
-            .and_then(|()| self.rename_copy_to_volume(&copy_dir, name));
+        let create_result = fill(&copy_dir).and_then(|()| self.rename_copy_to_volume(&copy_dir, name));
         // Do not leave a failed copy behind: it may have filled the disk.
         files::remove_tree(&copy_dir).ok();
         create_result

@@ -72,6 +72,7 @@ mod manual_yaml;
 mod meddling;
 mod metrics;
 mod migrate;
+mod migrate_switch;
 mod names;
 mod network;
 mod node_add;

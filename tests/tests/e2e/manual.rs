@@ -57,22 +57,23 @@ fn tutorial_page_works_as_written() {
 
 /// Runs the console blocks of `text`, in a working directory that all nodes and calls share.
 pub(crate) fn run_commands(lab: &Lab, text: &str) {
+    manual::run(text, Duration::from_secs(60), |node, script| run_script(lab, node, script)).unwrap();
+}
+
+pub(crate) fn run_script(lab: &Lab, node: usize, script: &str) -> anyhow::Result<skep_tests::Finished> {
     let directory = lab.directory().join("manual");
     if !directory.exists() {
         fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(skep::binary().unwrap(), directory.join("skep")).unwrap();
     }
-    let run_on_node = |node: usize, script: &str| {
-        // The node's command line ends with the binary, which the shell replaces.
-        let template = lab.node(node).command(&[]);
-        let mut shell = Command::new(template.get_program());
-        shell.args(template.get_args().take(template.get_args().len() - 1));
-        shell.args(["/bin/sh", "-ec", script]).current_dir(&directory);
-        shell.env_clear().envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        shell.env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
-        program::run(&mut shell)
-    };
-    manual::run(text, Duration::from_secs(60), run_on_node).unwrap();
+    // The node's command line ends with the binary, which the shell replaces.
+    let template = lab.node(node).command(&[]);
+    let mut shell = Command::new(template.get_program());
+    shell.args(template.get_args().take(template.get_args().len() - 1));
+    shell.args(["/bin/sh", "-ec", script]).current_dir(&directory);
+    shell.env_clear().envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    shell.env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
+    program::run(&mut shell)
 }
 
 /// Appends a section for the command `path` and for each command below it.

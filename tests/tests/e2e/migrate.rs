@@ -90,11 +90,14 @@ fn of_swarm(docker: &Dockerd, theirs: &Node, ours: &Node) {
     docker(&[&["service", "create", "-d", "--no-resolve-image"], &args[..], &[IMAGE, "sleep", "100000"]].concat());
 
     let swarm_only = ["--only", "swarm"];
-    assert!(planned(ours, &from, &swarm_only).iter().all(|line| line.ends_with(" impossible")));
+    assert!(migrate(ours, &from, &swarm_only).contains("service worker: at the switch"));
     swarm::init(ours);
     let migration = skep(ours, &format!("migrate docker --force --only swarm --from {from}"));
-    assert_refused(&migration, "skep secret create key FILE");
-    assert_refused(&migration, "skep service scale worker=2");
+    let migration = migration.ok();
+    assert!(
+        migration.contains("docker does not reveal") && migration.contains("skep service scale worker=2"),
+        "{migration}"
+    );
     let content = ours.skep(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]).ok();
     let listed = docker(&["config", "inspect", "-f", "{{json .Spec.Data}}", "settings"]);
     assert_eq!(content, listed);
@@ -167,13 +170,36 @@ fn migrate_docker_refuses_a_copy_whose_original_has_changed() {
 
     // No container shows this write, as after `docker compose down`.
     write(old, "data", "7 tickets");
-    assert_refused(&start_from(&source, new), "docker has used volume data since it was copied");
+    assert_refused(&start_from(&source, new), "volume data has changed both in docker and in skep");
     assert_eq!(read(new, "data"), "rehearsal");
 
     skep(new, &format!("rm -f {}", skep(new, "ps -aq --filter volume=data").ok())).ok();
     skep(new, "volume rm data").ok();
     start_from(&source, new).ok();
-    assert_eq!([read(new, "data"), skep(new, "wait app").ok()], ["7 tickets", "0"]);
+    assert_eq!(read(new, "data"), "7 tickets");
+
+    write(old, "data", "8 tickets");
+    start_from(&source, new).ok();
+    assert_eq!(read(new, "data"), "8 tickets");
+}
+
+#[test]
+fn migrate_docker_starts_only_what_ran_when_the_migration_began() {
+    let lab = Lab::new(2).unwrap();
+    let (old, new) = (lab.node(1), lab.node(2));
+    let source = Api::serve(old, "source").unwrap();
+    skep(old, "run --name seed --network none -v data:/data busybox touch /data/seeded").ok();
+    for name in ["db", "retired"] {
+        skep(old, &format!("run -d --name {name} --network none -v data:/data busybox sleep 100000")).ok();
+    }
+    skep(old, "stop -t 0 retired").ok();
+    skep(old, "exec db rm /data/seeded").ok();
+    planned(new, &format!("unix://{}", source.socket.display()), &[]);
+    skep(old, "stop -t 0 db").ok();
+    start_from(&source, new).ok();
+    assert_eq!(skep(new, "ps --format {{.Names}}").ok(), "db");
+    assert_eq!(skep(new, "ps -aq --filter status=created").ok().lines().count(), 2);
+    assert_eq!(skep(new, "exec db ls /data").ok(), "");
 }
 
 #[test]
@@ -182,10 +208,6 @@ fn migrate_docker_fails_for_a_container_that_is_left_behind_or_was_recreated() {
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
     skep(old, "run -d --name db --network none -v pg15:/data busybox sleep 100000").ok();
-    assert_refused(
-        &skep(new, &format!("migrate docker -f --from unix://{}", source.socket.display())),
-        "docker stop db",
-    );
     assert_refused(&start_from(&source, new), "docker stop db");
     skep(old, "stop -t 0 db").ok();
     start_from(&source, new).ok();
@@ -223,13 +245,15 @@ fn migrate_docker_refuses_the_anonymous_volume_of_a_task_and_a_service_with_othe
         skep(node, &format!("service create -d --name db --mount {mount} busybox sleep 100000")).ok();
     }
     swarm::wait_running(old, "db", 1);
+    skep(old, &format!("exec {} touch /data/row", swarm::container_of(old, "db"))).ok();
     let migration = start_from(&source, new);
-    assert_refused(&migration, "save any files that you need with docker cp");
+    assert_refused(&migration, "save them with docker cp");
+    assert!(migration.stderr.contains("incomplete for volume"), "{migration}");
     assert_refused(&migration, "skep service rm db");
 }
 
 #[test]
-fn migrate_docker_fails_for_a_volume_that_is_left_behind_but_not_for_an_unused_one_without_a_name() {
+fn migrate_docker_holds_the_copy_of_a_volume_in_use_and_omits_an_unused_one_without_a_name() {
     let lab = Lab::new(2).unwrap();
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
@@ -237,14 +261,19 @@ fn migrate_docker_fails_for_a_volume_that_is_left_behind_but_not_for_an_unused_o
     skep(old, "volume create").ok();
     skep(old, "run -d --name db --network none -v data:/data busybox sleep 100000").ok();
     skep(old, "run -d --name reader --network none -v data:/data:ro busybox sleep 100000").ok();
-    assert_refused(&copy(), "docker stop db");
+    copy().ok();
+    let read_copy = || skep(new, "run --rm --network none -v data:/data busybox ls /data");
+    read_copy().fails_saying(125, &["not a current copy"]);
+    skep(new, "volume export data").fails_saying(1, &["not a current copy"]);
+    skep(old, "exec db touch /data/last").ok();
     skep(old, "stop -t 0 db").ok();
     copy().ok();
+    assert_eq!(read_copy().ok(), "last");
     assert_eq!(skep(new, "volume ls -q").ok(), "data");
 }
 
 #[test]
-fn migrate_docker_refuses_an_image_container_or_service_that_has_changed_since_a_rehearsal() {
+fn migrate_docker_follows_a_changed_image_or_container_and_refuses_a_changed_service() {
     let lab = Lab::new(2).unwrap();
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
@@ -258,19 +287,16 @@ fn migrate_docker_refuses_an_image_container_or_service_that_has_changed_since_a
     assert!(start_from(&source, new).ok().starts_with("This is here already:"));
 
     skep(old, "pull -q nginx").ok();
-    for (change, remedy) in [
-        ("tag nginx shop", "rmi -f shop:latest"),
-        ("update --restart on-failure app", "rm -f app"),
-        ("update --pids-limit 50 app", "rm -f app"),
-        ("service update -d --env-add V=2 api", "service rm api"),
-    ] {
+    for change in ["tag nginx shop", "update --restart on-failure app", "update --pids-limit 50 app"] {
         skep(old, change).ok();
-        assert_refused(&start_from(&source, new), &format!("skep {remedy}, then run this again"));
-        skep(new, remedy).ok();
-        wait_until(Duration::from_secs(60), remedy, || {
-            start_from(&source, new).success().map_err(|error| error.to_string())
-        });
+        start_from(&source, new).ok();
     }
+    skep(old, "service update -d --env-add V=2 api").ok();
+    assert_refused(&start_from(&source, new), "skep service rm api, then run this again");
+    skep(new, "service rm api").ok();
+    wait_until(Duration::from_secs(60), "the service", || {
+        start_from(&source, new).success().map_err(|error| error.to_string())
+    });
     for query in [
         "image inspect -f {{.Id}} shop",
         "inspect -f {{.HostConfig.RestartPolicy.Name}},{{.HostConfig.PidsLimit}} app",
@@ -281,7 +307,7 @@ fn migrate_docker_refuses_an_image_container_or_service_that_has_changed_since_a
 }
 
 #[test]
-fn migrate_docker_refuses_a_network_or_secret_that_was_replaced_since_a_rehearsal() {
+fn migrate_docker_follows_a_replaced_network_and_refuses_a_replaced_secret_or_config() {
     let lab = Lab::new(2).unwrap();
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
@@ -290,6 +316,7 @@ fn migrate_docker_refuses_a_network_or_secret_that_was_replaced_since_a_rehearsa
         skep(node, "secret create key /etc/debian_version").ok();
     }
     skep(old, "network create --subnet 10.210.0.0/24 back").ok();
+    skep(old, "config create settings /etc/debian_version").ok();
     start_from(&source, new).ok();
 
     for line in [
@@ -297,11 +324,13 @@ fn migrate_docker_refuses_a_network_or_secret_that_was_replaced_since_a_rehearsa
         "network create --internal --subnet 10.210.0.0/24 back",
         "secret rm key",
         "secret create key /etc/os-release",
+        "config rm settings",
+        "config create settings /etc/os-release",
     ] {
         skep(old, line).ok();
     }
     let migration = start_from(&source, new);
-    for remedy in ["network rm back", "secret rm key"] {
+    for remedy in ["config rm settings", "secret rm key"] {
         assert_refused(&migration, remedy);
         skep(new, remedy).ok();
     }
@@ -325,61 +354,6 @@ fn migrate_docker_start_fails_for_a_service_that_an_earlier_run_left_without_tas
     start_from(&source, new).ok();
     skep(old, "service scale -d web=2").ok();
     assert_refused(&start_from(&source, new), "skep service scale web=2");
-}
-
-#[test]
-fn migrated_service_waits_for_the_volume_on_a_worker() {
-    let lab = Lab::new(4).unwrap();
-    let [old_manager, old_worker, manager, worker] = [1, 2, 3, 4].map(|number| lab.node(number));
-    for (manager, worker) in [(old_manager, old_worker), (manager, worker)] {
-        swarm::init(manager);
-        swarm::join(manager, worker, "worker").ok();
-    }
-    let (of_manager, of_worker) =
-        (Api::serve(old_manager, "manager").unwrap(), Api::serve(old_worker, "worker").unwrap());
-    skep(old_manager, "config create settings /etc/debian_version").ok();
-    skep(old_manager, "service create -d --name db --constraint node.role==worker --mount src=data,dst=/data nginx")
-        .ok();
-    swarm::wait_running(old_manager, "db", 1);
-    write(old_worker, "data", "tickets");
-    skep(old_manager, "service scale -d db=0").ok();
-    wait_until(Duration::from_secs(60), "the task to be removed", || {
-        let tasks = skep(old_manager, "service ps -q db").ok() + &skep(old_worker, "ps -aq").ok();
-        tasks.is_empty().then_some(()).ok_or(tasks)
-    });
-
-    let mark = "node update --label-add migrated.db=true";
-    assert_refused(&start_from(&of_manager, manager), mark);
-    wait_until(Duration::from_secs(60), "the task to wait", || {
-        let reason = skep(manager, "service ps --format {{.Reason}} db").ok();
-        (reason == "no-suitable-node").then_some(()).ok_or(reason)
-    });
-    assert_refused(&start_from(&of_manager, manager), mark);
-    start_from(&of_worker, worker).ok();
-    skep(manager, &format!("{mark} node4")).ok();
-    assert_eq!(swarm::wait_running(manager, "db", 1)[0].node, "node4");
-    assert_eq!(read(worker, "data"), "tickets");
-    start_from(&of_manager, manager).ok();
-
-    // That was a rehearsal.
-    write(old_worker, "data", "more tickets");
-    assert_refused(&start_from(&of_worker, worker), "skep volume rm data");
-    skep(manager, "service rm db").ok();
-    wait_until(Duration::from_secs(60), "the volume to be unused", || {
-        skep(worker, "volume rm data").success().map_err(|error| error.to_string())
-    });
-    assert_refused(&start_from(&of_manager, manager), "--label-rm migrated.db");
-    assert_eq!(skep(manager, "service ls -q").ok(), "");
-    skep(manager, "node update --label-rm migrated.db node4").ok();
-    assert_refused(&start_from(&of_manager, manager), mark);
-    start_from(&of_worker, worker).ok();
-    skep(manager, &format!("{mark} node4")).ok();
-    swarm::wait_running(manager, "db", 1);
-    assert_eq!(read(worker, "data"), "more tickets");
-
-    skep(old_manager, "config rm settings").ok();
-    skep(old_manager, "config create settings /etc/os-release").ok();
-    assert_refused(&start_from(&of_manager, manager), "skep config rm settings");
 }
 
 /// Only in `make test-all`.
@@ -406,13 +380,9 @@ mod extended {
         assert!(plan.contains(&"container reader impossible".to_owned()), "{plan:?}");
 
         let output = migrate(node, &from, &["--force", "--start"]);
-        assert!(
-            output.contains("docker network rm app") && output.contains("docker stop web, then skep start web"),
-            "{output}"
-        );
+        assert!(output.contains("docker stop web, then skep start web"), "{output}");
         compare(node);
-        assert_eq!(node.skep(&["wait", "reader"]).ok(), "0");
-        assert_eq!(node.skep(&["logs", "reader"]).ok(), "honey");
+        assert_eq!(node.skep(&["start", "-a", "reader"]).ok(), "honey");
         let inspected: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
         let at = |pointer: &str| inspected.pointer(pointer).cloned().unwrap_or_default();
         assert_eq!((at("/0/Config/Image"), at("/0/Config/Labels/k")), ("app:1".into(), "v".into()));

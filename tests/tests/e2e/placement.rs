@@ -23,10 +23,66 @@ fn wait_reason(node: &Node, service: &str, expected: &str) {
     // Changed numbers in a reason are only written every 30 seconds.
     wait_until(Duration::from_secs(60), &format!("{service} to wait because of {expected:?}"), || {
         let tasks = swarm::tasks(node, service);
-        let waits = |task: &Task| ["Pending", "Ready"].iter().any(|state| task.current.starts_with(state));
+        let waits = |task: &Task| ["Pending", "Preparing", "Ready"].iter().any(|state| task.current.starts_with(state));
         let is_reported = tasks.iter().any(|task| waits(task) && task.error.contains(expected));
         is_reported.then_some(()).ok_or(format!("{tasks:#?}"))
     });
+}
+
+/// A node with two GPUs, named by index and by UUID as NVIDIA's generator does.
+fn install_gpus(node: &Node) {
+    let device = |(name, index): (&str, &str)| {
+        format!(
+            "{{name: '{name}', containerEdits: {{deviceNodes: [{{path: /dev/nvidia{index}, hostPath: /dev/null}}]}}}}"
+        )
+    };
+    let devices =
+        [("0", "0"), ("1", "1"), ("GPU-45cbf7b3-f919", "0"), ("GPU-9a1d2c44-0b7e", "1"), ("all", "ctl")].map(device);
+    std::fs::create_dir_all(node.root.join("cdi")).unwrap();
+    let spec = format!("{{cdiVersion: 0.6.0, kind: nvidia.com/gpu, devices: [{}]}}", devices.join(", "));
+    std::fs::write(node.root.join("cdi/nvidia.yaml"), spec).unwrap();
+}
+
+/// The GPU devices of each running task.
+fn gpus_of_tasks(node: &Node) -> Vec<String> {
+    let list = |name: &String| node.skep(&["exec", name, "sh", "-c", "echo /dev/nvidia*"]).ok();
+    let mut devices = Vec::from_iter(swarm::containers(node).iter().map(list));
+    devices.sort();
+    devices
+}
+
+#[test]
+fn replicas_that_count_gpus_get_their_own_or_wait() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    install_gpus(node);
+    swarm::init(node);
+    let page = crate::manual::read_page(&lab, "docs/services.md");
+    let stack = page.split("## Use GPUs").nth(1).unwrap().split("```").nth(1).unwrap().trim_start_matches("yaml");
+    let file = node.home.join("stack.yaml");
+    std::fs::write(&file, stack.replace("example/model", "busybox\n    command: sleep 1000")).unwrap();
+    node.skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "ai"]).ok();
+    wait_running(node, "ai_model", 2);
+    assert_eq!(gpus_of_tasks(node), ["/dev/nvidia0", "/dev/nvidia1"]);
+    create(node, &["--name", "third", "--generic-resource", "nvidia.com-gpu=1"]).ok();
+    wait_reason(node, "third", "nvidia.com-gpu: needs 1, most free 0");
+}
+
+#[test]
+fn generic_resource_that_names_a_gpu_gives_the_task_its_device() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    install_gpus(node);
+    let units = ["GPU-45cbf7b3", "GPU-9a1d2c44-0b7e", "GPU-deadbeef"]
+        .map(|unit| format!("--node-generic-resource=NVIDIA-GPU={unit}"));
+    let address = format!("--advertise-addr={}", node.address);
+    node.skep(&["swarm", "init", &address, &units[0], &units[1], &units[2]]).ok();
+    create(node, &["--name", "cards", "--replicas", "3", "--generic-resource", "NVIDIA-GPU=1"]).ok();
+    wait_running(node, "cards", 2);
+    assert_eq!(gpus_of_tasks(node), ["/dev/nvidia0", "/dev/nvidia1"]);
+    wait_reason(node, "cards", "no CDI file on this node defines the GPU NVIDIA-GPU=GPU-deadbeef");
+    create(node, &["--name", "counted", "--generic-resource", "nvidia.com-gpu=1"]).ok();
+    wait_reason(node, "counted", "nvidia.com-gpu: needs 1");
 }
 
 #[test]

@@ -2,21 +2,24 @@
 
 use std::sync::Arc;
 
-use skep_image::{Progress, PullOptions, Reference};
+use skep_image::{Progress, Reference, pin_image_to_digest};
 
 use super::client::Docker;
-use super::data::Mismatch;
-use super::inventory::Image;
-use super::plan::{ContainerCreation, Item, MigrationWork, VolumeCopy};
-use crate::blobs::BlobKind;
+use super::inventory::{COPY_TAG_PREFIX, Image};
+use super::local::Drafts;
+use super::plan::{ContainerCreation, Item, MigrationWork, Start, VolumeCopy};
 use crate::blocking::run_blocking;
-use crate::docker::service::ServiceSpec;
+use crate::containers::RemoveContainer;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::images::LoadImages;
-use crate::nodes::NodeChange;
-use crate::services::image::Pinning;
 use crate::volumes::SOURCE_LABEL;
+
+fn step_error(items: &[&Item], error: Error) -> Error {
+    let names: Vec<&str> = items.iter().map(|item| item.name.as_str()).collect();
+    let kind_name = items.first().map_or("", |item| item.kind.word());
+    error.because(format!("cannot migrate {kind_name} {}", names.join(", ")))
+}
 
 impl Engine {
     /// Applies one step of a migration plan and reports image layers to `progress`. Returns warnings for the user.
@@ -29,107 +32,163 @@ impl Engine {
         step_items: &[&Item],
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
-        let add_step_context = |error: Error| {
-            let names: Vec<&str> = step_items.iter().map(|item| item.name.as_str()).collect();
-            let kind_name = step_items.first().map_or("", |item| item.kind.word());
-            error.because(format!("cannot migrate {kind_name} {}", names.join(", ")))
-        };
-        let migration_result = match step_items {
-            [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.migrate_item(item).await,
-            images => self.migrate_images(docker, images, progress).await,
-        };
-        migration_result.map_err(add_step_context)
+        match step_items {
+            [item] if !matches!(item.work, Some(MigrationWork::Image(..))) => self.apply_migration_item(item).await,
+            images => self.migrate_images(docker, images, progress).await.map_err(|error| step_error(images, error)),
+        }
+    }
+
+    /// Applies a step that needs no dockerd, as all of the switch and of the way back do. Returns warnings for the user.
+    ///
+    /// # Errors
+    /// The step failed.
+    pub async fn apply_migration_item(&self, item: &Item) -> Result<Vec<String>> {
+        self.migrate_item(item).await.map_err(|error| step_error(&[item], error))
     }
 
     async fn migrate_images(
         &self,
         docker: &Docker,
-        images: &[&Item],
+        items: &[&Item],
         progress: Arc<dyn Progress>,
     ) -> Result<Vec<String>> {
-        let (mut export_names, mut names) = (Vec::new(), Vec::new());
-        for planned_image in images {
-            if let Some(MigrationWork::Image(docker_references, unclaimed_names)) = &planned_image.work {
-                export_names.extend(docker_references.iter().cloned());
-                names.extend(unclaimed_names.iter().cloned());
-            }
+        let (mut images, mut export_names) = (Vec::new(), Vec::new());
+        for item in items {
+            let Some(MigrationWork::Image(image, names)) = &item.work else { continue };
+            export_names.extend(image.names.iter().map(Reference::familiar_reference));
+            export_names.extend(image.ids.first().filter(|_| image.names.is_empty()).cloned());
+            images.push((image.clone(), names.clone()));
         }
+        let request = LoadImages { platform: None, names: Some(images.iter().flat_map(|it| it.1.clone()).collect()) };
         let engine = self.clone();
-        let request = LoadImages { platform: None, names: Some(names) };
-        docker
-            .export_images(&export_names, move |archive| engine.load_images(&request, archive, &*progress).map(drop))
-            .await?;
-        Ok(Vec::new())
+        let load = move |archive: &mut dyn std::io::Read| {
+            let loaded = engine.load_images(&request, archive, &*progress)?;
+            for (image, names) in images {
+                // Docker's ID may be the digest of an index, which the copy does not have.
+                let copy = loaded.iter().find(|it| image.names.first().is_none_or(|name| it.names.contains(name)));
+                let missing = || Error::not_found(format!("docker's archive lacks {}", image.display_name()));
+                let id = copy.ok_or_else(missing)?.id.to_string();
+                engine.edit_saved(|saved| saved.images.extend(image.ids.first().map(|it| (it.clone(), id.clone()))))?;
+                engine.name_image(&id, &names)?;
+            }
+            Ok(Vec::new())
+        };
+        docker.export_images(&export_names, load).await
+    }
+
+    /// A service names its image by the copy's digest, so this node must know it by that too. The tag comes last, because it tells the
+    /// next run that nothing is left to do.
+    fn name_image(&self, id: &str, names: &[Reference]) -> Result<()> {
+        let runtime = self.runtime()?;
+        for name in names {
+            if name.tag().is_some_and(|tag| tag.starts_with(COPY_TAG_PREFIX)) {
+                pin_image_to_digest(runtime.images(), &runtime.images().resolve(id)?.id, name)?;
+            }
+            self.tag_image(id, name)?;
+        }
+        Ok(())
     }
 
     async fn migrate_item(&self, item: &Item) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), item.name.clone());
+        if matches!(item.work, Some(MigrationWork::Leave(_) | MigrationWork::Stop | MigrationWork::Return(_))) {
+            self.edit_saved(|saved| saved.is_switched = false)?;
+        }
         match &item.work {
+            Some(MigrationWork::Discard(Drafts { containers, networks })) => {
+                for name in containers {
+                    self.remove_container(name, RemoveContainer::default()).await?;
+                }
+                for name in networks {
+                    self.remove_network(name).await?;
+                }
+            }
             Some(MigrationWork::Names(image_id, names)) => {
                 let (image_id, names) = (image_id.clone(), names.clone());
-                run_blocking(move || names.iter().try_for_each(|name| engine.tag_image(&image_id, name))).await?;
+                run_blocking(move || engine.name_image(&image_id, &names)).await?;
             }
             Some(MigrationWork::Volume(request)) => {
                 let request = request.clone();
                 run_blocking(move || engine.create_volume(&request)).await?;
             }
-            Some(MigrationWork::Files(VolumeCopy { from: source_dir, labels, anonymous: is_anonymous })) => {
-                let (source_dir, labels, is_anonymous) = (source_dir.clone(), labels.clone(), *is_anonymous);
-                run_blocking(move || {
-                    engine.runtime()?.volumes().create_copy(&name, &labels, is_anonymous, &source_dir)?;
-                    engine.require_volumes(&[name])
-                })
-                .await?;
+            Some(MigrationWork::Files(VolumeCopy { from, labels, is_anonymous, writers })) => {
+                let (pair, labels, is_anonymous, writers) =
+                    (self.volume_pair(&name, from)?, labels.clone(), *is_anonymous, *writers);
+                run_blocking(move || pair.copy_here(&labels, is_anonymous, writers)).await?;
             }
-            Some(MigrationWork::Network(request)) => _ = self.migrate_network(request).await?,
-            Some(MigrationWork::Container(container_creation)) => {
-                return self.migrate_container(container_creation).await;
+            Some(MigrationWork::Network(request)) => {
+                let id = self.migrate_network(request).await?;
+                if request.scope.is_none() {
+                    self.edit_saved(|saved| _ = saved.networks.insert(id))?;
+                }
             }
-            Some(MigrationWork::Start) => return run_blocking(move || engine.start_container(&name)).await,
-            Some(MigrationWork::Config(spec)) => _ = self.swarm().await?.create_blob(BlobKind::Config, spec).await?,
-            Some(MigrationWork::Labels(labels)) => {
-                let node_change = NodeChange { labels_added: labels.clone(), ..NodeChange::default() };
-                self.swarm().await?.change_node(&name, &node_change).await?;
+            Some(MigrationWork::Container(creation)) => return self.migrate_container(&name, creation).await,
+            Some(MigrationWork::Start(start)) => return self.start_migrated(&name, start).await,
+            Some(MigrationWork::Blob(kind, spec)) => _ = self.swarm().await?.create_blob(*kind, spec).await?,
+            Some(MigrationWork::Node(change)) => self.swarm().await?.change_node(&name, change).await?,
+            Some(MigrationWork::Service(creation)) => return self.migrate_service(creation).await,
+            Some(MigrationWork::Leave(agent)) => return self.leave_for_docker(agent).await,
+            Some(MigrationWork::Stop) => self.stop_for_docker(&name).await?,
+            Some(MigrationWork::Return(original)) => {
+                let pair = self.volume_pair(&name, original)?;
+                let old_files = run_blocking(move || pair.copy_back()).await?;
+                return Ok(Vec::from_iter(old_files.map(|it| format!("docker's old files are in {}", it.display()))));
             }
-            Some(MigrationWork::Service(spec, volumes)) => return self.migrate_service(spec, volumes).await,
             Some(MigrationWork::Image(..)) | None => {}
         }
         Ok(Vec::new())
     }
 
-    async fn migrate_container(&self, creation: &ContainerCreation) -> Result<Vec<String>> {
-        let ContainerCreation { request, image, volumes, starts: should_start } = creation;
-        let (engine, mut request, image, volumes) = (self.clone(), (**request).clone(), image.clone(), volumes.clone());
+    async fn migrate_container(&self, name: &str, creation: &ContainerCreation) -> Result<Vec<String>> {
+        let ContainerCreation { request, image, volumes, start } = creation;
+        let (engine, mut request, mut image, volumes) =
+            (self.clone(), (**request).clone(), image.clone(), volumes.clone());
         let request = run_blocking(move || {
-            engine.require_volumes(&volumes)?;
+            // Creating the container would create an empty volume in the place of one whose step has failed.
+            volumes.iter().try_for_each(|name| engine.runtime()?.volumes().get(name).map(drop).map_err(Error::from))?;
+            image.ids.extend(engine.load_saved()?.images.remove(&image.ids.first().cloned().unwrap_or_default()));
             let image_name = &mut request.body.config.image;
             *image_name = engine.local_image_name(image_name, &image)?;
             Ok(request)
         });
-        let created_container = self.create_container(request.await?).await?;
-        let mut warnings = created_container.warnings;
-        if *should_start {
-            let engine = self.clone();
-            warnings.extend(run_blocking(move || engine.start_container(&created_container.id)).await?);
+        let mut warnings = self.create_container(request.await?).await?.warnings;
+        let (engine, owned_name) = (self.clone(), name.to_owned());
+        run_blocking(move || engine.remember_container(&owned_name)).await?;
+        if let Some(start) = start {
+            warnings.extend(self.start_migrated(name, start).await?);
         }
         Ok(warnings)
     }
 
-    async fn migrate_service(&self, spec: &ServiceSpec, volumes: &[String]) -> Result<Vec<String>> {
-        let (engine, volumes) = (self.clone(), volumes.to_vec());
-        run_blocking(move || engine.require_volumes(&volumes)).await?;
-        // Keep the image reference that Docker has pinned.
-        let digest_pinning = Pinning { as_named: true, ..Pinning::default() };
-        let created_service = self.swarm().await?.create_service(spec, &PullOptions::default(), digest_pinning).await?;
-        Ok(created_service.warnings.unwrap_or_default())
+    /// Lets later runs replace a container, unless it is started again.
+    pub(super) fn remember_container(&self, name: &str) -> Result<()> {
+        let container = self.inspect_container(name, false)?;
+        self.edit_saved(|saved| _ = saved.containers.insert(container.id, container.state.started_at))
+    }
+
+    async fn start_migrated(&self, name: &str, start: &Start) -> Result<Vec<String>> {
+        for dependency in &start.after {
+            self.await_health(dependency).await?;
+        }
+        let (engine, name, volumes) = (self.clone(), name.to_owned(), start.volumes.clone());
+        run_blocking(move || {
+            if engine.inspect_container(&name, false)?.state.running {
+                return Ok(Vec::new());
+            }
+            engine.require_current_volumes(&volumes)?;
+            engine.start_container(&name)
+        })
+        .await
     }
 
     /// Fails if a volume was not migrated: its step has failed, or something else has created it since the plan was made.
-    fn require_volumes(&self, names: &[String]) -> Result<()> {
+    pub(super) fn require_current_volumes(&self, names: &[String]) -> Result<()> {
         for name in names {
             let volume = self.runtime()?.volumes().get(name)?;
-            if !volume.labels.contains_key(SOURCE_LABEL) && !volume.options.contains_key("device") {
-                return Err(Error::conflict(Mismatch::NotCopied.explain(name)));
+            self.runtime()?.volumes().check_not_held(name)?;
+            let is_copy = volume.labels.contains_key(SOURCE_LABEL) || self.volume_pair(name, "")?.was_released()?;
+            if !is_copy && !volume.options.contains_key("device") {
+                return Err(Error::conflict(format!("skep's volume {name} is no copy of docker's: run this again")));
             }
         }
         Ok(())

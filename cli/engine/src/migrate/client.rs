@@ -71,6 +71,10 @@ impl Docker {
         Ok(Self { version: version.ok_or_else(not_docker_error)?, ..docker })
     }
 
+    pub(super) fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
     /// Fetches a JSON object or list from the daemon.
     ///
     /// # Errors

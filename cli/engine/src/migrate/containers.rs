@@ -50,9 +50,37 @@ pub(super) fn writes_to(container: &Container, volume: &str) -> bool {
     container.mounts.iter().any(|mount| mount.kind == "volume" && mount.name == volume && mount.writable)
 }
 
-/// When the container last exited, if ever.
-pub(super) fn finished_at(container: &Container) -> Option<Timestamp> {
-    container.state.finished_at.parse().ok()
+/// Whether the container is meant to run once, like that of `compose run` or `run --rm`.
+pub(super) fn is_one_off(container: &Container) -> bool {
+    container.host_config.auto_remove || compose_label(container, "oneoff") == "True"
+}
+
+fn compose_label<'a>(container: &'a Container, key: &str) -> &'a str {
+    container
+        .config
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get(&format!("com.docker.compose.{key}")))
+        .map_or("", |it| it)
+}
+
+/// The containers that Compose's `depends_on` names, each with its condition.
+pub(super) fn compose_dependencies<'a>(
+    container: &'a Container,
+    docker: &'a DockerInventory,
+) -> Vec<(&'a str, &'a str)> {
+    let mut dependencies = Vec::new();
+    // Each entry is `SERVICE:CONDITION:RESTART`.
+    for mut fields in compose_label(container, "depends_on").split_terminator(',').map(|entry| entry.split(':')) {
+        let (service, condition) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+        let is_named = |other: &&Container| {
+            compose_label(other, "project") == compose_label(container, "project")
+                && compose_label(other, "service") == service
+                && !is_one_off(other)
+        };
+        dependencies.extend(docker.containers.iter().filter(is_named).map(|other| (container_name(other), condition)));
+    }
+    dependencies
 }
 
 /// The container's user-defined networks.
@@ -83,6 +111,8 @@ fn updatable_settings(HostConfig { resources, restart_policy, .. }: &HostConfig)
 pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> {
     let mut pending_containers: Vec<&Container> =
         docker.containers.iter().filter(|container| !is_swarm_task(container)).collect();
+    // Without a stated dependency, as with Compose v1, the order of their last starts has worked.
+    pending_containers.sort_by_key(|container| container.state.started_at.parse::<Timestamp>().ok());
     let mut sorted_containers = Vec::new();
     while !pending_containers.is_empty() {
         let names: BTreeSet<&str> = pending_containers.iter().map(|container| container_name(container)).collect();
@@ -99,7 +129,7 @@ pub(super) fn sort_by_dependencies(docker: &DockerInventory) -> Vec<&Container> 
     sorted_containers
 }
 
-/// The names of the containers whose namespaces `container` shares, or to which it links.
+/// The names of the containers whose namespaces `container` shares, to which it links, or on which it depends in Compose.
 fn container_dependency_names(container: &Container, docker: &DockerInventory) -> Vec<String> {
     let host_config = &container.host_config;
     let namespace_modes = [&host_config.network_mode, &host_config.pid_mode, &host_config.ipc_mode]
@@ -108,7 +138,12 @@ fn container_dependency_names(container: &Container, docker: &DockerInventory) -
         namespace_modes.iter().filter_map(|mode| mode.strip_prefix(CONTAINER_MODE_PREFIX).map(str::to_owned));
     let links = host_config.links.iter().flatten().flatten();
     let linked_names = links.map(|link| link.split(':').next().unwrap_or_default().trim_start_matches('/').to_owned());
-    namespace_owners.chain(linked_names).filter(|dependency| dependency != container_name(container)).collect()
+    let services = compose_dependencies(container, docker).into_iter().map(|(name, _)| name.to_owned());
+    namespace_owners
+        .chain(linked_names)
+        .chain(services)
+        .filter(|dependency| dependency != container_name(container))
+        .collect()
 }
 
 /// The request that creates an equivalent of Docker's container.
@@ -136,7 +171,7 @@ fn short_id(container: &Container) -> &str {
 /// The container's configuration. Docker has already merged the image's settings into it.
 fn to_migrated_config(container: &Container, docker: &DockerInventory) -> Config {
     let mut config = container.config.clone();
-    let is_default_hostname = config.hostname == short_id(container) || config.hostname == docker.hostname;
+    let is_default_hostname = config.hostname == short_id(container) || config.hostname == docker.info.name;
     if is_default_hostname || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
         config.hostname.clear();
         config.domainname.clear();

@@ -1,43 +1,41 @@
-//! The inventories that a migration compares: Docker's objects as its API reports them, and the local state that
-//! affects them.
+//! Docker's objects as its API reports them.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use jiff::Timestamp;
 use serde::Deserialize;
+use serde_json::{Value, json};
 use skep_image::Reference;
 
 use super::client::Docker;
-use super::containers::{container_name, is_copy};
-use super::data::Mismatch;
 use crate::ErrorKind;
-use crate::blobs::{BlobKind, ListBlobs};
-use crate::blocking::run_blocking;
-use crate::containers::ListContainers;
 use crate::docker::blob::Blob;
-use crate::docker::container::{Container, Summary};
+use crate::docker::container::Container;
 use crate::docker::info::SwarmInfo;
 use crate::docker::network::Network;
 use crate::docker::node::Node;
+use crate::docker::parse_json_time;
 use crate::docker::service::Service;
-use crate::docker::volume::{List, Volume};
-use crate::engine::Engine;
-use crate::error::Result;
-use crate::networks::ListNetworks;
-use crate::nodes::ListNodes;
-use crate::services::ListServices;
+use crate::docker::task::Task;
+use crate::docker::volume::Volume;
+use crate::error::{Error, Result};
 
 /// The Docker network option that sets a custom bridge name.
 pub(super) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 
+pub(super) const COPY_TAG_PREFIX: &str = "migrated-";
+
 /// An image in Docker or in skep.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(from = "ListedImage")]
 pub(super) struct Image {
     /// The digests of the image's configuration and manifests. Which one Docker uses as the ID depends on its image store.
     pub(super) ids: Vec<String>,
     /// The image's tagged references.
     pub(super) names: Vec<Reference>,
+    /// Its repositories, each with the registry's digest.
+    pub(super) digests: Vec<Reference>,
 }
 
 impl Image {
@@ -49,17 +47,26 @@ impl Image {
     /// The name to show to the user.
     pub(super) fn display_name(&self) -> String {
         match self.names.as_slice() {
+            [] if !self.digests.is_empty() => self.digests[0].familiar_reference(),
             [] => self.ids.first().cloned().unwrap_or_default(),
             names => names.iter().map(Reference::familiar_reference).collect::<Vec<_>>().join(", "),
         }
     }
 }
 
+/// The tag that the copy of an image gets, so that a manager can find it on any node by the digest in a service's spec.
+pub(super) fn copy_name(pinned: &Reference) -> Option<Reference> {
+    let digest = pinned.digest()?.to_string();
+    format!("{}:{COPY_TAG_PREFIX}{:.32}", pinned.familiar_name(), digest.rsplit(':').next()?).parse().ok()
+}
+
 /// The objects of the Docker daemon.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct DockerInventory {
-    /// The hostname, which containers on the host network share.
-    pub(super) hostname: String,
+    pub(super) taken_at: Timestamp,
+    pub(super) socket: PathBuf,
+    pub(super) info: DaemonInfo,
     pub(super) images: Vec<Image>,
     pub(super) volumes: Vec<Volume>,
     pub(super) networks: Vec<Network>,
@@ -68,46 +75,59 @@ pub(super) struct DockerInventory {
     pub(super) swarm: Option<DockerSwarmInventory>,
 }
 
+impl DockerInventory {
+    /// Parses the result of [`Docker::fetch_inventory`].
+    pub(super) fn read(responses: &Value) -> Result<Self> {
+        Self::deserialize(responses)
+            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot parse Docker's responses: {error}")))
+    }
+
+    pub(super) fn is_in_swarm(&self) -> bool {
+        !matches!(self.info.swarm.local_node_state.as_str(), "" | "inactive")
+    }
+
+    pub(super) fn volume(&self, name: &str) -> Option<&Volume> {
+        self.volumes.iter().find(|volume| volume.name == name)
+    }
+}
+
 /// The objects of a Docker swarm, other than networks.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct DockerSwarmInventory {
     pub(super) configs: Vec<Blob>,
     pub(super) secrets: Vec<Blob>,
     pub(super) services: Vec<Service>,
     pub(super) nodes: Vec<Node>,
+    pub(super) tasks: Vec<Task>,
 }
 
-/// The objects that already exist on this skep node, for comparison with Docker's.
-#[derive(Debug, Default)]
-pub(super) struct LocalInventory {
-    pub(super) images: Vec<Image>,
-    /// The creation time of each local volume, by name. It is `None` for a volume with driver options, whose files are stored outside the
-    /// volume's directory.
-    pub(super) volumes: BTreeMap<String, Option<Timestamp>>,
-    /// The local volumes that have the name of a Docker volume, but not its data.
-    pub(super) mismatches: BTreeMap<String, Mismatch>,
-    /// The local volumes whose files are in Docker's directory.
-    pub(super) references: BTreeSet<String>,
-    /// The local containers that have the name of a Docker container, but are not copies of it.
-    pub(super) different_containers: BTreeSet<String>,
-    pub(super) networks: Vec<Network>,
-    /// The state of each container, by name.
-    pub(super) containers: BTreeMap<String, String>,
-    /// The Docker volume directories that exist on this host.
-    pub(super) directories: BTreeSet<String>,
-    /// The Docker bridges that exist on this host.
-    pub(super) bridges: BTreeSet<String>,
-    /// The swarm's objects, if this node is a manager.
-    pub(super) swarm: Option<LocalSwarmInventory>,
+impl DockerSwarmInventory {
+    /// The host of the last container of each of a service's slots. A global service has a slot on each node that is up and wants a task.
+    pub(super) fn task_hosts(&self, service: &Service) -> Vec<String> {
+        let tasks = Vec::from_iter(self.tasks.iter().filter(|task| task.service_id.as_ref() == Some(&service.id)));
+        let slot_of = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
+        let should_run = |task: &&Task| matches!(task.desired_state.as_deref(), Some("running" | "ready"));
+        let mut slots = BTreeMap::from_iter(tasks.iter().copied().filter(should_run).map(|task| (slot_of(task), None)));
+        for task in
+            tasks.iter().filter(|it| it.status.container_status.as_ref().is_some_and(|it| !it.container_id.is_empty()))
+        {
+            let node = self.nodes.iter().find(|node| task.node_id.as_ref() == Some(&node.id));
+            let node = node.filter(|node| task.slot.is_some() || !is_down(node));
+            let order = (
+                task.status.state.as_deref() == Some("running") && should_run(task),
+                parse_json_time(&task.created_at),
+            );
+            slots
+                .entry(slot_of(task))
+                .and_modify(|last| *last = (*last).max(node.map(|node| (order, node.hostname()))));
+        }
+        slots.into_values().flatten().map(|(_, host)| host.to_owned()).collect()
+    }
 }
 
-/// The objects of a skep swarm.
-#[derive(Debug, Default)]
-pub(super) struct LocalSwarmInventory {
-    pub(super) configs: Vec<Blob>,
-    pub(super) secrets: Vec<Blob>,
-    pub(super) services: Vec<Service>,
-    pub(super) nodes: Vec<Node>,
+pub(super) fn is_down(node: &Node) -> bool {
+    node.status.state.as_deref() == Some("down")
 }
 
 /// The needed fields of an entry in Docker's image list; the others vary by version.
@@ -116,6 +136,7 @@ pub(super) struct LocalSwarmInventory {
 struct ListedImage {
     id: String,
     repo_tags: Option<Vec<String>>,
+    repo_digests: Option<Vec<String>>,
     manifests: Option<Vec<ListedManifest>>,
 }
 
@@ -129,59 +150,66 @@ struct ListedManifest {
 impl From<ListedImage> for Image {
     fn from(listed_image: ListedImage) -> Self {
         let manifest_ids = listed_image.manifests.unwrap_or_default().into_iter().map(|manifest| manifest.id);
-        let names = listed_image.repo_tags.unwrap_or_default();
-        Self {
-            ids: std::iter::once(listed_image.id).chain(manifest_ids).collect(),
-            // Older Docker versions list an untagged image as `<none>:<none>`.
-            names: names.iter().filter_map(|name| name.parse().ok()).collect(),
-        }
+        // Older Docker versions list an untagged image as `<none>:<none>`, and the containerd image store may list a digest as a tag.
+        let references = listed_image.repo_tags.iter().chain(&listed_image.repo_digests).flatten();
+        let (digests, names) =
+            references.filter_map(|name| name.parse().ok()).partition(|it: &Reference| it.digest().is_some());
+        Self { ids: std::iter::once(listed_image.id).chain(manifest_ids).collect(), names, digests }
     }
 }
 
 /// The needed fields of Docker's host and swarm information.
-#[derive(Default, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct DaemonInfo {
-    name: String,
-    swarm: SwarmInfo,
+pub(super) struct DaemonInfo {
+    /// The hostname, which containers on the host network share.
+    pub(super) name: String,
+    pub(super) docker_root_dir: PathBuf,
+    pub(super) swarm: SwarmInfo,
 }
 
 impl Docker {
-    /// Lists all of the daemon's objects.
-    pub(super) async fn collect_inventory(&self) -> Result<DockerInventory> {
-        let daemon_info: DaemonInfo = self.get_json("/info").await?;
-        let images: Vec<ListedImage> = self.get_json("/images/json?manifests=true").await?;
-        let volumes: List = self.get_json("/volumes").await?;
-        let mut containers = Vec::new();
-        for Summary { id, .. } in self.get_json::<Vec<Summary>>("/containers/json?all=true").await? {
-            match self.get_json(&format!("/containers/{id}/json")).await {
-                // The container was removed after it was listed.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                result => containers.push(result?),
-            }
+    /// The daemon's responses about all of its objects, unchanged, so that they can be saved.
+    pub(super) async fn fetch_inventory(&self) -> Result<Value> {
+        let (taken_at, info) = (Timestamp::now(), self.get_json::<Value>("/info").await?);
+        let containers =
+            self.fetch_each("/containers/json?all=true", "Id", |id| format!("/containers/{id}/json")).await?;
+        let mut responses = json!({
+            "taken_at": taken_at,
+            "socket": self.socket(),
+            "containers": containers,
+            "images": self.get_json::<Value>("/images/json?manifests=true").await?,
+            "volumes": self.get_json::<Value>("/volumes").await?["Volumes"].as_array().cloned().unwrap_or_default(),
+            "networks": self.get_json::<Value>("/networks").await?,
+        });
+        if info["Swarm"]["ControlAvailable"] == true {
+            responses["swarm"] = json!({
+                // Not every server lists the content of configs.
+                "configs": self.fetch_each("/configs", "ID", |id| format!("/configs/{id}")).await?,
+                "secrets": self.get_json::<Value>("/secrets").await?,
+                "services": self.get_json::<Value>("/services?status=true").await?,
+                "nodes": self.get_json::<Value>("/nodes").await?,
+                "tasks": self.get_json::<Value>("/tasks").await?,
+            });
+        } else if info["Swarm"]["LocalNodeState"] == "locked" {
+            return Err(Error::conflict(
+                "docker's swarm is locked, so its services cannot be read: run `docker swarm unlock`",
+            ));
         }
-        Ok(DockerInventory {
-            hostname: daemon_info.name,
-            images: images.into_iter().map(Image::from).collect(),
-            volumes: volumes.volumes,
-            networks: self.get_json("/networks").await?,
-            containers,
-            swarm: if daemon_info.swarm.control_available { Some(self.fetch_swarm_inventory().await?) } else { None },
-        })
+        responses["info"] = info;
+        Ok(responses)
     }
 
-    async fn fetch_swarm_inventory(&self) -> Result<DockerSwarmInventory> {
-        // Not every server lists the content of configs.
-        let mut configs: Vec<Blob> = self.get_json("/configs").await?;
-        for config in &mut configs {
-            *config = self.get_json(&format!("/configs/{}", config.id)).await?;
+    /// Inspects each object of a list, except those that are removed meanwhile.
+    async fn fetch_each(&self, list: &str, id_field: &str, path_of: impl Fn(&str) -> String) -> Result<Vec<Value>> {
+        let mut objects = Vec::new();
+        for listed in self.get_json::<Vec<Value>>(list).await? {
+            match self.get_json(&path_of(listed[id_field].as_str().unwrap_or_default())).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                result => objects.push(result?),
+            }
         }
-        Ok(DockerSwarmInventory {
-            configs,
-            secrets: self.get_json("/secrets").await?,
-            services: self.get_json("/services?status=true").await?,
-            nodes: self.get_json("/nodes").await?,
-        })
+        Ok(objects)
     }
 }
 
@@ -189,85 +217,4 @@ impl Docker {
 pub(super) fn bridge_name(network: &Network) -> String {
     let configured_name = network.options.as_ref().and_then(|options| options.get(BRIDGE_OPTION));
     configured_name.cloned().unwrap_or_else(|| format!("br-{}", network.id.chars().take(12).collect::<String>()))
-}
-
-impl Engine {
-    /// Lists the local objects that are relevant to Docker's inventory.
-    pub(super) async fn collect_inventory(&self, docker: &DockerInventory) -> Result<LocalInventory> {
-        let network_list = self.list_networks(&ListNetworks::default()).await?;
-        let swarm =
-            if self.swarm_info().await.control_available { Some(self.local_swarm_inventory().await?) } else { None };
-        let bridge_names: Vec<String> = docker.networks.iter().map(bridge_name).collect();
-        let (engine, originals) = (self.clone(), docker.volumes.clone());
-        let docker_containers = docker.containers.clone();
-        let local_inventory = run_blocking(move || {
-            let containers = engine.list_containers(&ListContainers { all: true, ..ListContainers::default() })?;
-            let name_and_state = |container: Summary| {
-                let name = container.names.first().map(|name| name.trim_start_matches('/').to_owned());
-                (name.unwrap_or_default(), container.state)
-            };
-            let volumes = engine.runtime()?.volumes().list()?;
-            let find_mismatch = |original: &Volume| {
-                let local = volumes.iter().find(|local| local.name == original.name)?;
-                Some((original.name.clone(), Mismatch::find(original, local)?))
-            };
-            let is_referenced = |original: &&Volume| {
-                volumes
-                    .iter()
-                    .any(|it| it.name == original.name && it.options.get("device") == Some(&original.mountpoint))
-            };
-            let is_different = |original: &&Container| {
-                let local = engine.inspect_container(container_name(original), false);
-                local.is_ok_and(|local| local.name == original.name && !is_copy(&local, original))
-            };
-            let volume_dirs = originals.iter().map(|volume| volume.mountpoint.clone());
-            Ok(LocalInventory {
-                images: engine.local_image_inventory()?,
-                references: originals.iter().filter(is_referenced).map(|it| it.name.clone()).collect(),
-                different_containers: docker_containers
-                    .iter()
-                    .filter(is_different)
-                    .map(|it| container_name(it).to_owned())
-                    .collect(),
-                mismatches: originals.iter().filter_map(find_mismatch).collect(),
-                volumes: volumes
-                    .into_iter()
-                    .map(|volume| (volume.name, volume.options.is_empty().then_some(volume.created)))
-                    .collect(),
-                containers: containers.into_iter().map(name_and_state).collect(),
-                directories: volume_dirs.filter(|path| Path::new(path).is_dir()).collect(),
-                bridges: bridge_names.into_iter().filter(|name| network_interface_exists(name)).collect(),
-                ..LocalInventory::default()
-            })
-        });
-        Ok(LocalInventory { networks: network_list.networks, swarm, ..local_inventory.await? })
-    }
-
-    /// The local images.
-    pub(super) fn local_image_inventory(&self) -> Result<Vec<Image>> {
-        let convert_image = |image: skep_image::Image| Image {
-            ids: std::iter::once(image.id.to_string()).chain(image.manifest.map(|digest| digest.to_string())).collect(),
-            names: image.references,
-        };
-        Ok(self.runtime()?.images().list()?.into_iter().map(convert_image).collect())
-    }
-
-    async fn local_swarm_inventory(&self) -> Result<LocalSwarmInventory> {
-        let swarm = self.swarm().await?;
-        let mut configs = swarm.list_blobs(BlobKind::Config, &ListBlobs::default()).await?;
-        for config in &mut configs {
-            *config = swarm.get_secret_or_config(BlobKind::Config, &config.id).await?;
-        }
-        Ok(LocalSwarmInventory {
-            configs,
-            secrets: swarm.list_blobs(BlobKind::Secret, &ListBlobs::default()).await?,
-            services: swarm.list_services(&ListServices::default()).await?,
-            nodes: swarm.list_nodes(&ListNodes::default()).await?,
-        })
-    }
-}
-
-/// Whether this host has a network interface with this name.
-fn network_interface_exists(name: &str) -> bool {
-    nix::net::if_::if_nametoindex(name).is_ok()
 }

@@ -2,7 +2,8 @@
 
 use ipnet::IpNet;
 
-use super::inventory::{BRIDGE_OPTION, LocalInventory, bridge_name};
+use super::inventory::{BRIDGE_OPTION, bridge_name};
+use super::local::LocalInventory;
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 
 /// Networks that are predefined in both Docker and skep.
@@ -34,6 +35,13 @@ pub(super) fn is_driver_supported(network: &Network) -> bool {
 pub(super) fn isolation(network: &Network) -> (&str, bool, bool) {
     let is_encrypted = network.options.as_ref().is_some_and(|options| options.contains_key("encrypted"));
     (&network.driver, network.internal, is_encrypted)
+}
+
+/// Whether a local network has the name, the isolation and the subnets of Docker's.
+pub(super) fn is_copy(local: &Network, original: &Network) -> bool {
+    local.name == original.name
+        && isolation(local) == isolation(original)
+        && parse_network_subnets(local).eq(parse_network_subnets(original))
 }
 
 /// The Docker bridge that holds the same addresses on this host while Docker's network exists.

@@ -1,34 +1,35 @@
 //! Computes the migration plan: a pure function of Docker's inventory and the local one.
 //!
 //! Invariants:
-//! - **Existing local objects are never changed**, so a second run is a no-op and an interrupted run resumes.
+//! - **No local object is changed that has been used since a migration made it.** The others follow Docker's.
 //! - An object whose dependency is not migrated is not migrated either: a container whose volume is missing would start
 //!   with an empty one.
 //! - A name is no proof of content: a local object that differs from Docker's is refused.
 //! - The migration is incomplete while any object is left behind, except one that nothing on this host needs.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 
-use skep_common::names::is_id;
 use skep_image::Reference;
 
-use super::data::Mismatch;
-use super::inventory::{DockerInventory, Image, LocalInventory};
+use super::copies::Writers;
+use super::inventory::{DockerInventory, Image, copy_name};
+use super::local::{Drafts, LocalInventory};
 use super::{containers, networks};
+use crate::blobs::BlobKind;
 use crate::containers::CreateContainer;
 use crate::docker::blob::BlobSpec;
 use crate::docker::container::Container;
 use crate::docker::network::{self, Network};
 use crate::docker::service::ServiceSpec;
-use crate::docker::volume::{self, Volume};
+use crate::docker::volume;
 use crate::error::{Error, Result};
-use crate::volumes::{ANONYMOUS_LABEL, SOURCE_LABEL};
+use crate::nodes::NodeChange;
+use crate::swarm::AgentProgram;
 
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.
 const IMAGE_BATCH_SIZE: usize = 16;
-const UNUSED: &str = "it has no name, and no container uses it";
+pub(super) const UNUSED: &str = "it has no name, and no container uses it";
 
 /// A category of objects to migrate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +100,7 @@ pub struct MigrationOptions {
     pub volumes: VolumeMode,
     /// Copy volumes even while Docker containers write to them.
     pub live: bool,
-    /// Start migrated workloads that Docker no longer runs.
+    /// Start the migrated workloads that an earlier plan has seen running, and that Docker no longer runs.
     pub start: bool,
 }
 
@@ -176,35 +177,65 @@ pub struct Item {
     pub(super) work: Option<MigrationWork>,
     /// Whether the migration is incomplete until the user follows the note.
     pub(super) needs_user: bool,
+    /// Whether the work has to wait for the switch.
+    pub(super) is_deferred: bool,
 }
 
 /// The operation that migrates an object.
 #[derive(Debug)]
 pub(super) enum MigrationWork {
-    /// An image: the references to request from Docker, and its local names.
-    Image(Vec<String>, Vec<Reference>),
+    /// Removes what an earlier run has created.
+    Discard(Drafts),
+    /// One of Docker's images, and its local names.
+    Image(Image, Vec<Reference>),
     /// Additional names for a local image.
     Names(String, Vec<Reference>),
     /// Creates a volume that mounts existing files, without copying them.
     Volume(Box<volume::CreateRequest>),
-    /// Create a local volume and copy the Docker volume's files into it.
+    /// Brings the Docker volume's files to a local volume.
     Files(VolumeCopy),
     Network(Box<network::CreateRequest>),
     Container(ContainerCreation),
-    /// Start an existing local container.
-    Start,
-    Config(Box<BlobSpec>),
-    Labels(BTreeMap<String, String>),
-    /// A service, and the volumes that must exist first.
-    Service(Box<ServiceSpec>, Vec<String>),
+    /// Starts an existing local container.
+    Start(Start),
+    Blob(BlobKind, Box<BlobSpec>),
+    Node(NodeChange),
+    Service(Box<ServiceCreation>),
+    /// Leaves the swarm.
+    Leave(AgentProgram),
+    /// Stops a local container.
+    Stop,
+    /// Returns a volume's files to this directory of Docker's.
+    Return(String),
 }
 
 /// The source directory and the metadata of a Docker volume that the migration copies into skep.
 #[derive(Debug)]
 pub(super) struct VolumeCopy {
-    pub(super) from: PathBuf,
+    pub(super) from: String,
     pub(super) labels: BTreeMap<String, String>,
-    pub(super) anonymous: bool,
+    pub(super) is_anonymous: bool,
+    pub(super) writers: Writers,
+}
+
+/// What a container needs before it starts.
+#[derive(Debug)]
+pub(super) struct Start {
+    /// The containers that must be healthy.
+    pub(super) after: Vec<String>,
+    /// The volumes that must have Docker's data.
+    pub(super) volumes: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct ServiceCreation {
+    pub(super) spec: ServiceSpec,
+    /// This node's volumes that must have Docker's data first.
+    pub(super) local_volumes: Vec<String>,
+    /// Volumes, each with a host whose copy a replica gets.
+    pub(super) homes: Vec<(String, String)>,
+    /// Whether one copy of the image serves all nodes.
+    pub(super) may_use_copy: bool,
 }
 
 /// A container to create.
@@ -215,8 +246,8 @@ pub(super) struct ContainerCreation {
     pub(super) image: Image,
     /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,
-    /// Whether the migration starts the container.
-    pub(super) starts: bool,
+    /// `None` if the migration does not start the container.
+    pub(super) start: Option<Start>,
 }
 
 /// The planned actions for all Docker objects, in execution order.
@@ -230,8 +261,10 @@ impl Plan {
     /// Groups the objects that still need to be migrated into execution steps.
     pub fn steps(&self) -> Vec<Vec<&Item>> {
         let mut migration_steps: Vec<Vec<&Item>> = Vec::new();
-        let is_image = |item: &Item| matches!(item.work, Some(MigrationWork::Image(..)));
-        for item in self.items.iter().filter(|item| item.fate == MigrationAction::Comes) {
+        // In an archive with several images, only its name identifies each.
+        let is_image =
+            |item: &Item| matches!(&item.work, Some(MigrationWork::Image(image, _)) if !image.names.is_empty());
+        for item in self.items.iter().filter(|item| item.fate == MigrationAction::Comes && !item.is_deferred) {
             match migration_steps.last_mut() {
                 Some(last_step)
                     if last_step.len() < IMAGE_BATCH_SIZE
@@ -280,7 +313,15 @@ impl Plan {
 impl Item {
     /// Creates a migration plan entry that is only reported to the user and needs no operation.
     pub fn without_work(kind: Kind, name: &str, action: MigrationAction, note: &str) -> Self {
-        Self { kind, name: name.to_owned(), fate: action, note: note.to_owned(), work: None, needs_user: false }
+        Self {
+            kind,
+            name: name.to_owned(),
+            fate: action,
+            note: note.to_owned(),
+            work: None,
+            needs_user: false,
+            is_deferred: false,
+        }
     }
 
     pub(super) fn already_present(kind: Kind, name: &str) -> Self {
@@ -299,6 +340,12 @@ impl Item {
         Self { work: Some(work), ..Self::without_work(kind, name, MigrationAction::Comes, "") }
     }
 
+    pub(super) fn deferred(self) -> Self {
+        let note =
+            if self.note.is_empty() { "at the switch".to_owned() } else { format!("at the switch; {}", self.note) };
+        Self { is_deferred: true, note, ..self }
+    }
+
     pub(super) fn with_note(self, note: impl Into<String>) -> Self {
         Self { note: note.into(), ..self }
     }
@@ -315,8 +362,16 @@ pub(super) fn build_migration_plan(
     local: &LocalInventory,
     options: &MigrationOptions,
 ) -> Plan {
-    let mut planner = Planner { docker, local, options, items: Vec::new() };
+    let mut planner = Planner { docker, local, options, is_switch: local.is_switch, items: Vec::new() };
     let is_selected = |category| options.only.is_empty() || options.only.contains(&category);
+    if local.discarded != Drafts::default() {
+        let Drafts { containers, networks } = &local.discarded;
+        let (kind, names) =
+            if containers.is_empty() { (Kind::Network, networks) } else { (Kind::Container, containers) };
+        let name = format!("{} (earlier copies)", names.join(", "));
+        let item = Item::to_create(kind, &name, MigrationWork::Discard(local.discarded.clone()));
+        planner.items.push(item.with_note("removed first, and copied anew"));
+    }
     if is_selected(Part::Images) {
         planner.items.extend(docker.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
     }
@@ -359,6 +414,7 @@ pub(super) struct Planner<'a> {
     pub(super) docker: &'a DockerInventory,
     pub(super) local: &'a LocalInventory,
     pub(super) options: &'a MigrationOptions,
+    pub(super) is_switch: bool,
     pub(super) items: Vec<Item>,
 }
 
@@ -370,15 +426,6 @@ impl Planner<'_> {
         planned_item.map_or(exists_locally, |item| item.fate != MigrationAction::Stays)
     }
 
-    /// The first of these volumes that exists in Docker but would be missing after the migration.
-    pub(super) fn find_missing_volume<'v>(&self, mut names: impl Iterator<Item = &'v str>) -> Option<&'v str> {
-        let exists_in_docker = |name: &str| self.docker.volumes.iter().any(|volume| volume.name == name);
-        names.find(|name| {
-            exists_in_docker(name)
-                && !self.will_exist_after_migration(Kind::Volume, name, self.local.volumes.contains_key(*name))
-        })
-    }
-
     pub(super) fn will_have_network(&self, name: &str) -> bool {
         self.will_exist_after_migration(
             Kind::Network,
@@ -387,12 +434,12 @@ impl Planner<'_> {
         )
     }
 
-    /// The cause and the remedy, if this name means one image in Docker and another one here.
+    /// The cause and the remedy, if this name means one image in Docker, and here another one that no migration has copied.
     pub(super) fn image_mismatch_reason(&self, name: &Reference) -> Option<String> {
         let find_by_name = |images: &'_ [Image]| images.iter().find(|image| image.names.contains(name)).cloned();
         let (original, local) = (find_by_name(&self.docker.images)?, find_by_name(&self.local.images)?);
         let name = name.familiar_reference();
-        (!local.is_same_image(&original))
+        (!local.is_same_image(&original) && !local.ids.iter().any(|id| self.local.copied_images.contains(id)))
             .then(|| format!("another image is called {name} here: skep rmi -f {name}, then run this again"))
     }
 
@@ -401,115 +448,31 @@ impl Planner<'_> {
         if let Some(reason) = image.names.iter().find_map(|name| self.image_mismatch_reason(name)) {
             return Item::not_migrated(kind, &display_name, reason);
         }
-        let is_used = self.docker.containers.iter().any(|container| image.ids.contains(&container.image));
+        let mut users = self.docker.containers.iter().filter(|container| image.ids.contains(&container.image));
+        let specs =
+            self.docker.swarm.iter().flat_map(|swarm| &swarm.services).map(|it| &it.spec.task_template.container_spec);
+        let tasks = users.clone().filter(|it| containers::is_swarm_task(it)).map(|task| &task.config.image);
+        let pinned =
+            specs.filter_map(|spec| spec.as_ref()?.image.as_ref()).chain(tasks).filter_map(|name| name.parse().ok());
+        let pinned = pinned.filter(|name: &Reference| image.digests.iter().any(|it| it.digest() == name.digest()));
+        let mut names = image.names.clone();
+        for name in pinned.filter_map(|name| copy_name(&name)) {
+            names.extend((!names.contains(&name)).then_some(name));
+        }
         match self.local.images.iter().find(|other| other.is_same_image(image)) {
             Some(local_image) => {
-                let new_names: Vec<Reference> =
-                    image.names.iter().filter(|name| !local_image.names.contains(name)).cloned().collect();
-                match new_names.is_empty() {
+                names.retain(|name| !local_image.names.contains(name));
+                let id = local_image.ids.first().cloned().unwrap_or_default();
+                match names.is_empty() {
                     true => Item::already_present(kind, &display_name),
-                    false => {
-                        let id = local_image.ids.first().cloned().unwrap_or_default();
-                        Item::to_create(kind, &display_name, MigrationWork::Names(id, new_names))
-                    }
+                    false => Item::to_create(kind, &display_name, MigrationWork::Names(id, names)),
                 }
             }
-            None if image.names.is_empty() && !is_used => Item::not_needed(kind, &display_name, UNUSED),
-            None => {
-                let tags: Vec<String> = image.names.iter().map(Reference::familiar_reference).collect();
-                let export_names = if tags.is_empty() { vec![display_name.clone()] } else { tags };
-                Item::to_create(kind, &display_name, MigrationWork::Image(export_names, image.names.clone()))
+            None if names.is_empty() && users.next().is_none() => Item::not_needed(kind, &display_name, UNUSED),
+            None if self.is_switch => {
+                Item::not_migrated(kind, &display_name, "it was not copied: start dockerd, and run skep migrate docker")
             }
-        }
-    }
-
-    fn plan_volume(&self, volume: &Volume) -> Item {
-        // Only a local volume without a device is copied. A running container could change its files during the copy, so that needs
-        // `--live`.
-        let (name, kind) = (volume.name.as_str(), Kind::Volume);
-        let mut labels = volume.labels.clone().unwrap_or_default();
-        let options = volume.options.clone().unwrap_or_default();
-        let is_anonymous = is_id(name) || labels.contains_key(ANONYMOUS_LABEL);
-        let mut mounting_containers = self
-            .docker
-            .containers
-            .iter()
-            .filter(|other| containers::mounted_volume_names(other).any(|mounted_name| mounted_name == name));
-        if let Some(reason) = self.volume_mismatch_reason(name) {
-            return Item::not_migrated(kind, name, reason);
-        }
-        if is_anonymous && let Some(task) = mounting_containers.clone().find(|it| containers::is_swarm_task(it)) {
-            let (task, stop_command) = (containers::container_name(task), containers::docker_stop_command(task));
-            let reason = format!(
-                "it has no name, so docker deletes it with task {task}, and a new task starts empty: save any files that you need \
-                 with docker cp before you run {stop_command}"
-            );
-            return Item::not_migrated(kind, name, reason);
-        }
-        if self.local.references.contains(name) && self.options.volumes == VolumeMode::Copy {
-            let reason = format!(
-                "it is no copy, but refers to docker's files: add --volumes reference, or {}",
-                removal_hint(kind, name)
-            );
-            return Item::not_migrated(kind, name, reason);
-        }
-        if self.local.volumes.contains_key(name) {
-            return Item::already_present(kind, name);
-        }
-        if volume.driver != "local" {
-            let driver = &volume.driver;
-            return Item::not_migrated(
-                kind,
-                name,
-                format!("it uses the volume driver {driver}: skep does not support volume drivers"),
-            );
-        }
-        if is_anonymous && mounting_containers.clone().next().is_none() {
-            return Item::not_needed(kind, name, UNUSED);
-        }
-        let build_request = |options| {
-            let name = Some(name.to_owned());
-            MigrationWork::Volume(Box::new(volume::CreateRequest {
-                name,
-                labels: Some(labels.clone()),
-                driver_opts: Some(options),
-                ..volume::CreateRequest::default()
-            }))
-        };
-        if options.contains_key("device") {
-            return Item::to_create(kind, name, build_request(options));
-        }
-        let path = &volume.mountpoint;
-        if !self.local.directories.contains(path) {
-            return Item::not_migrated(
-                kind,
-                name,
-                format!("its files are at {path}, which is not a directory that skep can access"),
-            );
-        }
-        if self.options.volumes == VolumeMode::Reference {
-            let options = [("type", "none"), ("o", "bind"), ("device", path.as_str())];
-            let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            return Item::to_create(kind, name, build_request(options)).with_note(format!("its files stay at {path}"));
-        }
-        labels.insert(SOURCE_LABEL.to_owned(), path.clone());
-        match mounting_containers.find(|container| container.state.running && containers::writes_to(container, name)) {
-            Some(mounting_container) if !self.options.live => {
-                let (mounting_container, stop_command) = (
-                    containers::container_name(mounting_container),
-                    containers::docker_stop_command(mounting_container),
-                );
-                let reason = format!(
-                    "container {mounting_container} writes into it: {stop_command}, or copy it as it is with --live"
-                );
-                Item::not_migrated(kind, name, reason)
-            }
-            _ => Item::to_create(
-                kind,
-                name,
-                MigrationWork::Files(VolumeCopy { from: PathBuf::from(path), labels, anonymous: is_anonymous }),
-            )
-            .with_note(if options.is_empty() { "" } else { "the copy has no size limit" }),
+            None => Item::to_create(kind, &display_name, MigrationWork::Image(image.clone(), names)),
         }
     }
 
@@ -548,125 +511,101 @@ impl Planner<'_> {
             MigrationWork::Network(Box::new(networks::to_create_request(network, self.local))),
         );
         match networks::find_conflicting_bridge(network, self.local) {
-            Some(bridge) => plan_item.with_note(format!(
-                "docker has the same addresses at {bridge}: docker network rm {name} before a container is started on it here"
-            )),
+            Some(bridge) => plan_item.with_note(format!("docker has the same addresses at {bridge} until the switch")),
             None => plan_item,
         }
     }
 
     fn plan_container(&self, container: &Container) -> Item {
         let (name, kind) = (containers::container_name(container), Kind::Container);
-        if let Some(reason) =
-            containers::mounted_volume_names(container).find_map(|volume| self.volume_mismatch_reason(volume))
-        {
+        if container.host_config.auto_remove {
+            return Item::not_needed(
+                kind,
+                name,
+                "docker removes it when it stops (--rm): run it again in skep if you need it",
+            );
+        }
+        if let Some(reason) = self.find_volume_obstacle(containers::mounted_volume_names(container)) {
             return Item::not_migrated(kind, name, reason);
         }
         if self.local.different_containers.contains(name) {
             let reason = format!("skep's container of this name differs: skep rm -f {name}, then run this again");
             return Item::not_migrated(kind, name, reason);
         }
-        let (should_start, reason) = self.decide_container_start(container);
-        match self.local.containers.get(name).map(String::as_str) {
-            Some("created") if should_start => {
-                return Item::to_create(kind, name, MigrationWork::Start).with_note("it is here, and is started");
+        let (start, note) = self.decide_container_start(container);
+        match (self.local.containers.get(name).map(String::as_str), start) {
+            (Some(state), Some(start)) if state == "created" || self.is_switch => {
+                Item::to_create(kind, name, MigrationWork::Start(start)).with_note("it is here, and is started")
             }
-            Some("created") => return Item::already_present(kind, name).with_note(reason),
-            Some(_) => return Item::already_present(kind, name),
-            None => {}
+            (Some("created"), _) => Item::already_present(kind, name).with_note(note),
+            (Some(_), _) => Item::already_present(kind, name),
+            (None, start) => self.plan_new_container(container, start, note),
         }
+    }
+
+    fn plan_new_container(&self, container: &Container, start: Option<Start>, note: String) -> Item {
+        let (name, kind) = (containers::container_name(container), Kind::Container);
         let image = self.docker.images.iter().find(|image| image.ids.contains(&container.image)).cloned();
-        let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], names: Vec::new() });
-        if !self.will_exist_after_migration(
-            Kind::Image,
-            &image.display_name(),
-            self.local.images.iter().any(|local_image| local_image.is_same_image(&image)),
-        ) {
+        let image = image.unwrap_or_else(|| Image { ids: vec![container.image.clone()], ..Image::default() });
+        let is_here = self.local.images.iter().any(|local_image| local_image.is_same_image(&image));
+        if !self.will_exist_after_migration(Kind::Image, &image.display_name(), is_here) {
             let message = format!("its image {} is missing and will not be migrated", container.config.image);
             return Item::not_migrated(kind, name, message);
         }
-        if let Some(volume) = self.find_missing_volume(containers::mounted_volume_names(container)) {
-            return Item::not_migrated(kind, name, format!("its volume {volume} is missing and will not be migrated"));
-        }
-        if let Some(network) =
-            containers::user_network_names(container).find(|network| !self.will_have_network(network))
-        {
+        let is_overlay =
+            |name: &&str| self.docker.networks.iter().any(|it| it.name == *name && networks::is_swarm_scoped(it));
+        // A worker cannot see the overlay networks that a manager creates.
+        let is_missing =
+            |name: &&str| !self.will_have_network(name) && (self.docker.swarm.is_some() || !is_overlay(name));
+        if let Some(network) = containers::user_network_names(container).find(is_missing) {
             return Item::not_migrated(
                 kind,
                 name,
                 format!("its network {network} is missing and will not be migrated"),
             );
         }
-        let container_creation = ContainerCreation {
-            request: Box::new(containers::to_create_request(container, self.docker)),
-            image,
-            volumes: containers::mounted_volume_names(container).map(str::to_owned).collect(),
-            starts: should_start,
-        };
-        Item::to_create(kind, name, MigrationWork::Container(container_creation)).with_note(reason)
+        let request = Box::new(containers::to_create_request(container, self.docker));
+        let volumes = containers::mounted_volume_names(container).map(str::to_owned).collect();
+        let creation = ContainerCreation { request, image, volumes, start };
+        let item = Item::to_create(kind, name, MigrationWork::Container(creation)).with_note(note);
+        let needs_swarm = containers::user_network_names(container).any(|name| is_overlay(&name));
+        if needs_swarm && self.defers_swarm() { item.deferred() } else { item }
     }
 
-    /// Whether to start a container locally, and the reason if a requested start is skipped. Two instances would share
-    /// files or addresses.
-    fn decide_container_start(&self, container: &Container) -> (bool, String) {
+    /// Whether the swarm's objects wait for the switch, because Docker has the swarm's ports until then.
+    pub(super) fn defers_swarm(&self) -> bool {
+        !self.options.start && self.local.swarm.is_none()
+    }
+
+    /// Whether to start a container locally, and a note on that. Two instances would share files or addresses.
+    fn decide_container_start(&self, container: &Container) -> (Option<Start>, String) {
         let name = containers::container_name(container);
+        let volumes = || containers::mounted_volume_names(container);
+        if !self.local.interrupted.contains(name) {
+            return (None, format!("it has ended or runs only once, so only skep start {name} starts it"));
+        }
         if !self.options.start {
-            return (false, String::new());
+            return (None, if container.state.running { "the switch starts it" } else { "" }.to_owned());
         }
         if container.state.running {
-            let has_copies = containers::mounted_volume_names(container).any(|volume| self.is_volume_copied(volume));
+            let has_copies = volumes().any(|volume| self.is_volume_copied(volume));
             let next_step = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
-            return (false, format!("docker runs it: docker stop {name}, then {next_step}"));
+            return (None, format!("docker runs it: docker stop {name}, then {next_step}"));
         }
-        if let Some(reason) =
-            containers::mounted_volume_names(container).find_map(|volume| self.volume_in_use_reason(volume))
-        {
-            return (false, reason);
+        if let Some(reason) = volumes().find_map(|volume| self.volume_in_use_reason(volume)) {
+            return (None, reason);
         }
         let has_conflicting_bridge = |name: &&str| {
             let mut matching_networks = self.docker.networks.iter().filter(|network| network.name == *name);
             matching_networks.any(|network| networks::find_conflicting_bridge(network, self.local).is_some())
         };
-        match containers::user_network_names(container).find(has_conflicting_bridge) {
-            Some(network) => {
-                (false, format!("docker has its addresses: docker network rm {network}, then skep start {name}"))
-            }
-            None => (true, String::new()),
+        if let Some(network) = containers::user_network_names(container).find(has_conflicting_bridge) {
+            return (None, format!("docker has its addresses: docker network rm {network}, then skep start {name}"));
         }
-    }
-
-    /// Whether a volume has, or will get, a local copy of its files.
-    fn is_volume_copied(&self, volume: &str) -> bool {
-        let has_options =
-            |candidate: &Volume| candidate.options.as_ref().is_some_and(|options| options.contains_key("device"));
-        let has_driver_options =
-            self.docker.volumes.iter().any(|candidate| candidate.name == volume && has_options(candidate));
-        let will_be_copied = self.options.volumes == VolumeMode::Copy && !has_driver_options;
-        self.local.volumes.get(volume).map_or(will_be_copied, Option::is_some)
-    }
-
-    /// The reason not to start anything on a volume's copy, if a running Docker container still writes to the original.
-    pub(super) fn volume_in_use_reason(&self, volume: &str) -> Option<String> {
-        let uses_volume = |container: &&Container| container.state.running && containers::writes_to(container, volume);
-        let running_container =
-            self.docker.containers.iter().find(uses_volume).filter(|_| self.is_volume_copied(volume))?;
-        let (running_container, stop_command) =
-            (containers::container_name(running_container), containers::docker_stop_command(running_container));
-        Some(format!(
-            "docker runs {running_container}, which uses volume {volume}: {stop_command}, then run this again"
-        ))
-    }
-
-    /// The cause and the remedy, if the local volume of this name does not hold Docker's data.
-    pub(super) fn volume_mismatch_reason(&self, volume: &str) -> Option<String> {
-        let mismatch = self.local.mismatches.get(volume).copied();
-        Some(mismatch.or_else(|| self.is_volume_copy_stale(volume).then_some(Mismatch::Outdated))?.explain(volume))
-    }
-
-    /// Whether a Docker container may have written to a volume after it was copied. Writes through `mmap` can leave file times unchanged.
-    fn is_volume_copy_stale(&self, volume: &str) -> bool {
-        let Some(copied_at) = self.local.volumes.get(volume).copied().flatten() else { return false };
-        let mut writers = self.docker.containers.iter().filter(|container| containers::writes_to(container, volume));
-        writers.any(|container| containers::finished_at(container).is_some_and(|exited_at| exited_at > copied_at))
+        let dependencies = containers::compose_dependencies(container, self.docker).into_iter();
+        let after = dependencies
+            .filter(|(name, condition)| *condition == "service_healthy" && self.local.interrupted.contains(*name));
+        let after = after.map(|(name, _)| name.to_owned()).collect();
+        (Some(Start { after, volumes: volumes().map(str::to_owned).collect() }), "it is started".to_owned())
     }
 }

@@ -1,10 +1,12 @@
 //! Plans the migration of Docker's swarm objects: networks, configs, secrets, node labels and services. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use super::inventory::{DockerSwarmInventory, LocalSwarmInventory};
+use super::inventory::{DockerSwarmInventory, is_down};
+use super::local::LocalSwarmInventory;
 use super::networks;
-use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner, removal_hint};
+use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner, ServiceCreation, removal_hint};
+use crate::blobs::BlobKind;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::mount::Mount;
 use crate::docker::network::Network;
@@ -12,11 +14,14 @@ use crate::docker::node::Node;
 use crate::docker::parse_json_time;
 use crate::docker::service::{NetworkAttachmentConfig, Service, ServiceSpec};
 use crate::error::chain_of;
+use crate::nodes::NodeChange;
 use crate::services;
 use crate::services::compare::Comparison;
+use crate::volumes::SOURCE_LABEL;
 
 /// The reason why swarm objects are not migrated to a node outside a swarm.
-const NO_MANAGER: &str = "this node is not a swarm manager: run skep swarm init once docker has released port 2377";
+const NO_MANAGER: &str = "this node is not a manager of a skep swarm: stop dockerd, run skep swarm init or join as a manager, and \
+                          then run skep migrate docker --switch";
 const UNSATISFIABLE_CONSTRAINT: &str = "node.role==none";
 
 impl Planner<'_> {
@@ -25,15 +30,10 @@ impl Planner<'_> {
         let (docker, local_inventory) = (self.docker, self.local);
         let swarm_networks = docker.networks.iter().filter(|network| networks::is_swarm_scoped(network));
         for network in swarm_networks.filter(|network| !networks::is_builtin(network)) {
-            let plan_item = match &docker.swarm {
-                Some(_) => self.plan_network(network),
-                None => Item::not_needed(
-                    Kind::Network,
-                    &network.name,
-                    "it belongs to the swarm: run this on one of its managers",
-                ),
-            };
-            self.push_swarm_item(plan_item);
+            // A worker leaves these to the managers.
+            if docker.swarm.is_some() {
+                self.push_swarm_item(self.plan_network(network));
+            }
         }
         let (empty_local, empty_docker) = (LocalSwarmInventory::default(), DockerSwarmInventory::default());
         let local_swarm = local_inventory.swarm.as_ref().unwrap_or(&empty_local);
@@ -45,7 +45,7 @@ impl Planner<'_> {
                 Some(_) => {
                     Item::not_migrated(kind, name, format!("it has other content here: {}", removal_hint(kind, name)))
                 }
-                None => Item::to_create(kind, name, MigrationWork::Config(Box::new(to_config_spec(config)))),
+                None => Item::to_create(kind, name, MigrationWork::Blob(BlobKind::Config, Box::new(to_spec(config)))),
             });
         }
         for secret in &docker_swarm.secrets {
@@ -55,14 +55,67 @@ impl Planner<'_> {
                     Item::already_present(kind, name)
                 }
                 Some(_) => Item::not_migrated(kind, name, format!("docker's is newer: {}", removal_hint(kind, name))),
-                None => Item::not_migrated(kind, name, secret_create_hint(secret)),
+                None => self.plan_new_secret(secret, docker_swarm),
             });
         }
-        for node in &docker_swarm.nodes {
-            if let Some(plan_item) = plan_node_labels(node, local_swarm) {
+        for node in docker_swarm.nodes.iter().filter(|node| !is_down(node)) {
+            if let Some(plan_item) = self.plan_node(node, local_swarm) {
                 self.push_swarm_item(plan_item);
             }
         }
+    }
+
+    /// Docker reveals a secret only to the tasks that use it.
+    fn plan_new_secret(&self, secret: &Blob, swarm: &DockerSwarmInventory) -> Item {
+        let (name, kind) = (secret.name(), Kind::Secret);
+        if let Some(content) = self.local.secrets.get(&secret.id) {
+            let spec = BlobSpec { data: Some(content.clone()), ..to_spec(secret) };
+            return Item::to_create(kind, name, MigrationWork::Blob(BlobKind::Secret, Box::new(spec)));
+        }
+        let uses_it = |service: &&Service| {
+            let references =
+                service.spec.task_template.container_spec.iter().flat_map(|it| it.secrets.iter().flatten());
+            references.into_iter().any(|reference| reference.secret_id.as_ref() == Some(&secret.id))
+        };
+        let users = Vec::from_iter(swarm.services.iter().filter(uses_it));
+        let is_plain = secret.spec.templating.is_none() && secret.spec.driver.is_none();
+        let host = users
+            .iter()
+            .flat_map(|service| swarm.task_hosts(service))
+            .find(|it| is_plain && *it != self.docker.info.name);
+        let file = self.local.secrets_directory.join(&secret.id);
+        let file = file.display();
+        let reason = match host {
+            Some(host) => format!(
+                "only tasks on other nodes have it: prepare {host}, run scp {host}:{file} {file}, then run this again"
+            ),
+            None => format!("docker does not reveal its content: write that to {file}, then run this again"),
+        };
+        Item { needs_user: !users.is_empty(), ..Item::not_needed(kind, name, &reason) }
+    }
+
+    /// Plans the labels and the availability of a Docker node, unless it has the defaults.
+    fn plan_node(&self, node: &Node, local_swarm: &LocalSwarmInventory) -> Option<Item> {
+        let (name, labels_added) = (node.hostname(), node.spec.labels.clone().unwrap_or_default());
+        let availability = node.spec.availability.clone().filter(|availability| availability != "active");
+        let settings = labels_added.iter().map(|(key, value)| format!("{key}={value}")).chain(availability.clone());
+        let settings = Some(Vec::from_iter(settings).join(", ")).filter(|settings| !settings.is_empty())?;
+        let has_settings = |local: &Node| {
+            labels_added.iter().all(|(key, value)| local.spec.labels.as_ref().and_then(|it| it.get(key)) == Some(value))
+                && (availability.is_none() || availability == local.spec.availability)
+        };
+        Some(match local_swarm.nodes.iter().find(|local| local.hostname() == name).map(has_settings) {
+            Some(true) => Item::already_present(Kind::Node, name),
+            None if self.local.swarm.is_some() => Item::not_migrated(
+                Kind::Node,
+                name,
+                format!("it has {settings}, and is not in this swarm: skep swarm join, then run this again"),
+            ),
+            _ => {
+                let change = NodeChange { labels_added, availability, ..NodeChange::default() };
+                Item::to_create(Kind::Node, name, MigrationWork::Node(change)).with_note(format!("gets {settings}"))
+            }
+        })
     }
 
     /// Plans the services. They come last, because their tasks may start at once.
@@ -74,9 +127,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds a swarm object to the migration plan; without a local swarm, it is marked as not migrated.
+    /// Adds a swarm object to the migration plan. It needs a manager.
     fn push_swarm_item(&mut self, item: Item) {
         self.items.push(match item.fate {
+            MigrationAction::Comes if self.defers_swarm() => item.deferred(),
             MigrationAction::Comes if self.local.swarm.is_none() => {
                 Item::not_migrated(item.kind, &item.name, NO_MANAGER)
             }
@@ -86,85 +140,108 @@ impl Planner<'_> {
 
     fn plan_service(&self, service: &Service) -> Item {
         let (name, kind) = (service.name(), Kind::Service);
+        if service.spec.mode.is_job() {
+            return Item::not_needed(kind, name, &job_rerun_hint(name, &service.spec));
+        }
         let image = service.spec.task_template.container_spec.as_ref().and_then(|it| it.image.as_ref()?.parse().ok());
-        let mismatch = named_volumes(&service.spec).find_map(|mount| self.volume_mismatch_reason(&mount.source));
-        if let Some(reason) = mismatch.or_else(|| self.image_mismatch_reason(&image?)) {
+        let obstacle = self.find_volume_obstacle(named_volumes(&service.spec).map(|mount| mount.source.as_str()));
+        if let Some(reason) = obstacle.or_else(|| self.image_mismatch_reason(&image?)) {
             return Item::not_migrated(kind, name, reason);
         }
-        if let Some(swarm) = &self.local.swarm
-            && let Some(local_service) = swarm.services.iter().find(|local| local.name() == name)
-        {
-            return match self.find_unfinished_step(service, local_service, &swarm.nodes) {
-                Some(reason) => Item::not_migrated(kind, name, reason),
-                None => Item::already_present(kind, name),
-            };
-        }
-        let mut spec = without_ids(service, &self.docker.networks);
-        // Volumes that this Docker host lacks are on other nodes, or are created for each task.
-        let exists_in_docker = |name: &String| self.docker.volumes.iter().any(|volume| volume.name == *name);
-        let volumes: Vec<String> =
-            named_volumes(&spec).map(|mount| mount.source.clone()).filter(exists_in_docker).collect();
-        if let Some(reason) = self.find_missing_dependency(&spec, &volumes) {
-            return Item::not_migrated(kind, name, reason);
-        }
-        let mut note = match self.plan_replica_count(service, &mut spec) {
-            Ok(replica_note) => replica_note,
-            Err(reason) => return Item::not_migrated(kind, name, reason),
+        let local_service =
+            self.local.swarm.iter().flat_map(|swarm| &swarm.services).find(|local| local.name() == name);
+        let planned = match local_service {
+            Some(local) => self.find_unfinished_step(service, local).map_or(Ok(Item::already_present(kind, name)), Err),
+            None => self.plan_new_service(service),
         };
-        let mut used_volumes = volumes.iter().filter(|_| self.options.start);
-        if let Some(reason) = used_volumes.find_map(|volume| self.volume_in_use_reason(volume)) {
-            return Item::not_migrated(kind, name, reason);
+        planned.unwrap_or_else(|reason| Item::not_migrated(kind, name, reason))
+    }
+
+    fn plan_new_service(&self, service: &Service) -> Result<Item, String> {
+        let mut spec = self.portable_spec(service, &self.docker.networks);
+        // Volumes that this Docker host lacks are on other nodes, or are created for each task.
+        let names = named_volumes(&spec).map(|mount| mount.source.clone());
+        let local_volumes = Vec::from_iter(names.filter(|name| self.docker.volume(name).is_some()));
+        let in_use = local_volumes.iter().filter(|_| self.options.start).find_map(|it| self.volume_in_use_reason(it));
+        self.find_missing_dependency(&spec).or(in_use).map_or(Ok(()), Err)?;
+        let (mut notes, mut homes) = (Vec::new(), Vec::new());
+        if !self.defers_swarm() {
+            notes.extend(self.plan_replica_count(service, &mut spec)?);
+            homes = self.find_homes(service, &mut spec)?;
         }
-        let needs_user = named_volumes(&spec).any(|mount| self.may_start_empty(mount));
-        if needs_user {
-            if let Some(node) = self.local.swarm.as_ref().and_then(|swarm| find_marked_node(name, &swarm.nodes)) {
-                let command = format!("skep node update --label-rm {} {}", data_label(name), node.hostname());
-                return Item::not_migrated(
-                    kind,
-                    name,
-                    format!("an earlier migration has left a node label: {command}, then run this again"),
-                );
+        notes.extend(homes.iter().map(|(volume, host)| format!("it gets volume affinity for {volume} on {host}")));
+        services::check(&spec).map_err(|error| chain_of(&error))?;
+        let nodes = self.docker.swarm.iter().flat_map(|swarm| &swarm.nodes);
+        let may_use_copy = BTreeSet::from_iter(nodes.map(|node| &node.description.platform.architecture)).len() <= 1;
+        let local_volumes = if self.options.start { local_volumes } else { Vec::new() };
+        let creation = ServiceCreation { spec, local_volumes, homes, may_use_copy };
+        Ok(Item::to_create(Kind::Service, service.name(), MigrationWork::Service(Box::new(creation)))
+            .with_note(notes.join("; ")))
+    }
+
+    /// Makes a service's tasks follow their data in a swarm of several nodes, and returns the copies that its replicas should get. A copy
+    /// is held until its node has switched, so a task waits there.
+    ///
+    /// # Errors
+    /// A node on which Docker has run a task has no copy, so a task could start empty.
+    fn find_homes(&self, service: &Service, spec: &mut ServiceSpec) -> Result<Vec<(String, String)>, String> {
+        let (Some(docker), Some(swarm)) = (&self.docker.swarm, &self.local.swarm) else { return Ok(Vec::new()) };
+        let hosts_of =
+            |service: &Service| BTreeSet::from_iter(self.local.task_hosts.get(service.name()).into_iter().flatten());
+        let (hosts, mut homes) = (hosts_of(service), Vec::new());
+        let has_other_nodes = docker.nodes.len() > 1 || swarm.nodes.len() > 1;
+        for Mount { source: name, .. } in
+            named_volumes(&service.spec).filter(|it| has_other_nodes && is_on_one_node(it))
+        {
+            let is_meant =
+                |found: &str| name.split_once("{{").map_or(found == name, |(prefix, _)| found.starts_with(prefix));
+            let mut is_shared_storage = !hosts.is_empty();
+            for host in &hosts {
+                let mut found = swarm.volumes.get(*host).into_iter().flatten().filter(|it| is_meant(&it.name));
+                let is_device = found.clone().any(|it| it.options.as_ref().is_some_and(|it| it.contains_key("device")));
+                let is_copy = found.any(|it| it.labels.as_ref().is_some_and(|it| it.contains_key(SOURCE_LABEL)));
+                let is_coming =
+                    **host == self.docker.info.name && self.docker.volumes.iter().any(|it| is_meant(&it.name));
+                if !is_device && !is_copy && !is_coming {
+                    return Err(format!(
+                        "its volume {name} is on {host}, which has no copy or does not answer in this swarm: run skep migrate docker \
+                         and skep swarm join there, then run this again"
+                    ));
+                }
+                is_shared_storage &= is_device;
             }
-            let placement = spec.task_template.placement.get_or_insert_default();
-            placement.constraints.get_or_insert_default().push(data_constraint(name));
-            note = if note.is_empty() { data_hint(name) } else { format!("{note}; {}", data_hint(name)) };
+            if spec.mode.replicated.is_some() && !is_shared_storage {
+                spec.volume_affinity.get_or_insert(true);
+                // If services had this volume on different nodes, only the user can tell which one they mean.
+                let mut users =
+                    docker.services.iter().filter(|it| named_volumes(&it.spec).any(|mount| mount.source == *name));
+                let is_clear =
+                    users.all(|user| hosts_of(user).is_empty() || hosts_of(user) == hosts) && !name.contains("{{");
+                let has_tasks = replicas(spec) != Some(0) && spec.volume_affinity == Some(true);
+                homes
+                    .extend(hosts.iter().filter(|_| is_clear && has_tasks).map(|host| (name.clone(), (*host).clone())));
+            }
         }
-        match services::check(&spec) {
-            Ok(()) => Item {
-                needs_user,
-                note,
-                ..Item::to_create(kind, name, MigrationWork::Service(Box::new(spec), volumes))
-            },
-            Err(error) => Item::not_migrated(kind, name, chain_of(&error)),
-        }
+        Ok(homes)
     }
 
     /// What the user still has to do about a service that is here already.
-    fn find_unfinished_step(&self, original: &Service, local: &Service, nodes: &[Node]) -> Option<String> {
+    fn find_unfinished_step(&self, original: &Service, local: &Service) -> Option<String> {
         let name = original.name();
-        let comparison =
-            Comparison::new(&definition(local, &self.local.networks), &definition(original, &self.docker.networks));
+        let comparison = Comparison::new(
+            &self.definition(local, &self.local.networks),
+            &self.definition(original, &self.docker.networks),
+        );
         if !comparison.is_ok_and(|it| it.before == it.after) {
             return Some(format!("skep's service of this name differs: skep service rm {name}, then run this again"));
         }
-        if waits_for_data(local, nodes) {
-            return Some(data_hint(name));
-        }
-        let count = replicas(&local.spec).filter(|count| *count != desired_replicas(original))?;
-        (self.options.start || count > 0).then(|| format!("it has {count} replicas here: {}", scale_hint(original)))
-    }
-
-    /// Whether a task could run on a node without this volume's data. A migration sees and copies only the volumes of its own host.
-    fn may_start_empty(&self, mount: &Mount) -> bool {
-        let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
-        let has_device = driver.and_then(|driver| driver.options.as_ref()?.get("device")).is_some();
-        let has_other_nodes = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1)
-            || self.local.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1);
-        !has_device && (has_other_nodes || self.docker.volumes.iter().all(|volume| volume.name != mount.source))
+        let count = replicas(&local.spec).filter(|count| *count != self.desired_replicas(original))?;
+        (self.options.start || count > 0)
+            .then(|| format!("it has {count} replicas here: {}", self.scale_hint(original)))
     }
 
     /// A dependency of the service that would be missing after the migration.
-    fn find_missing_dependency(&self, spec: &ServiceSpec, volumes: &[String]) -> Option<String> {
+    fn find_missing_dependency(&self, spec: &ServiceSpec) -> Option<String> {
         let format_missing =
             |resource_kind: &str, name: &str| format!("its {resource_kind} {name} is missing and will not be migrated");
         let attachments = spec.task_template.networks.iter().chain(&spec.networks).flatten();
@@ -173,9 +250,6 @@ impl Planner<'_> {
             networks.find(|name| !matches!(*name, "host" | "bridge" | "none") && !self.will_have_network(name))
         {
             return Some(format_missing("network", network));
-        }
-        if let Some(volume) = self.find_missing_volume(volumes.iter().map(String::as_str)) {
-            return Some(format_missing("volume", volume));
         }
         let container = spec.task_template.container_spec.as_ref()?;
         let secrets =
@@ -188,30 +262,70 @@ impl Planner<'_> {
     }
 
     /// Scales a service to zero, unless it is to be started and Docker is not running it; returns a note for the user.
-    /// A job is not run again.
     ///
     /// # Errors
     /// The service cannot be scaled to zero.
-    fn plan_replica_count(&self, service: &Service, spec: &mut ServiceSpec) -> Result<String, String> {
-        let name = service.name();
+    fn plan_replica_count(&self, service: &Service, spec: &mut ServiceSpec) -> Result<Option<String>, String> {
         let runs_in_docker = has_running_tasks(service);
-        if spec.mode.is_job() {
-            return Err(job_rerun_hint(name, spec));
-        }
         let Some(mode) = &mut spec.mode.replicated else {
             return match self.options.start {
-                true if runs_in_docker => Err(global_service_hint(name)),
-                true => Ok(String::new()),
-                false => Err("its tasks would start at once: add --start".to_owned()),
+                true if runs_in_docker => Err(global_service_hint(service.name())),
+                true => Ok(None),
+                false => Err("its tasks would start at once: use --switch".to_owned()),
             };
         };
-        let desired_replicas = desired_replicas(service);
-        if desired_replicas == 0 || self.options.start && !runs_in_docker {
-            mode.replicas = Some(desired_replicas);
-            return Ok(String::new());
+        let desired_replicas = self.desired_replicas(service);
+        let starts = desired_replicas == 0 || self.options.start && !runs_in_docker;
+        mode.replicas = Some(if starts { desired_replicas } else { 0 });
+        Ok((!starts).then(|| format!("without tasks: {}", self.scale_hint(service))))
+    }
+
+    fn scale_hint(&self, service: &Service) -> String {
+        let name = service.name();
+        let scale_down =
+            if has_running_tasks(service) { format!("docker service scale {name}=0, then ") } else { String::new() };
+        format!("{scale_down}skep service scale {name}={}", self.desired_replicas(service))
+    }
+
+    /// The service's replica count or, if the user has scaled it down since the migration began, its previous one.
+    fn desired_replicas(&self, service: &Service) -> u64 {
+        let has_run = !self.is_switch && self.local.task_hosts.contains_key(service.name());
+        let (current, previous) = (replicas(&service.spec), service.previous_spec.as_ref().and_then(replicas));
+        current.filter(|count| *count > 0).or(previous.filter(|_| has_run)).or(current).unwrap_or(1)
+    }
+
+    /// The service's spec with its networks, secrets, configs and nodes given by name. Their IDs and versions differ after the migration.
+    fn portable_spec(&self, service: &Service, networks: &[Network]) -> ServiceSpec {
+        let mut spec = service.spec.clone();
+        let attachments = spec.task_template.networks.iter_mut().chain(&mut spec.networks).flatten();
+        for NetworkAttachmentConfig { target, .. } in attachments {
+            if let Some(network) = networks.iter().find(|network| target.as_ref() == Some(&network.id)) {
+                *target = Some(network.name.clone());
+            }
         }
-        mode.replicas = Some(0);
-        Ok(format!("without tasks: {}", scale_hint(service)))
+        for constraint in spec.task_template.placement.iter_mut().flat_map(|it| it.constraints.iter_mut().flatten()) {
+            let mut nodes = self.docker.swarm.iter().flat_map(|swarm| &swarm.nodes);
+            if let Some(node) = nodes.find(|node| constraint.starts_with("node.id") && constraint.ends_with(&node.id)) {
+                *constraint = constraint.replacen("node.id", "node.hostname", 1).replace(&node.id, node.hostname());
+            }
+        }
+        let container = spec.task_template.container_spec.get_or_insert_default();
+        for reference in container.secrets.iter_mut().chain(&mut container.configs).flatten() {
+            (reference.secret_id, reference.config_id, reference.content_version) = (None, None, None);
+        }
+        spec
+    }
+
+    /// The service's spec without what the migration and its remedies change.
+    fn definition(&self, service: &Service, networks: &[Network]) -> ServiceSpec {
+        let mut spec = ServiceSpec { volume_affinity: None, ..self.portable_spec(service, networks) };
+        spec.mode.replicated.iter_mut().for_each(|mode| mode.replicas = Some(0));
+        if let Some(image) = spec.labels.get_or_insert_default().remove(SOURCE_LABEL) {
+            spec.task_template.container_spec.get_or_insert_default().image = Some(image);
+        }
+        let constraints = spec.task_template.placement.get_or_insert_default().constraints.get_or_insert_default();
+        constraints.retain(|it| *it != UNSATISFIABLE_CONSTRAINT);
+        spec
     }
 }
 
@@ -219,93 +333,26 @@ fn has_running_tasks(service: &Service) -> bool {
     service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0)
 }
 
-fn scale_hint(service: &Service) -> String {
-    let name = service.name();
-    let scale_down =
-        if has_running_tasks(service) { format!("docker service scale {name}=0, then ") } else { String::new() };
-    format!("{scale_down}skep service scale {name}={}", desired_replicas(service))
-}
-
-/// The service's spec with its networks, secrets and configs given by name only. Their IDs and versions differ after the migration.
-fn without_ids(service: &Service, networks: &[Network]) -> ServiceSpec {
-    let mut spec = service.spec.clone();
-    let attachments = spec.task_template.networks.iter_mut().chain(&mut spec.networks).flatten();
-    for NetworkAttachmentConfig { target, .. } in attachments {
-        if let Some(network) = networks.iter().find(|network| target.as_ref() == Some(&network.id)) {
-            *target = Some(network.name.clone());
-        }
-    }
-    let container = spec.task_template.container_spec.get_or_insert_default();
-    for reference in container.secrets.iter_mut().chain(&mut container.configs).flatten() {
-        (reference.secret_id, reference.config_id, reference.content_version) = (None, None, None);
-    }
-    spec
-}
-
-/// The service's spec without what the migration and its remedies change.
-fn definition(service: &Service, networks: &[Network]) -> ServiceSpec {
-    let mut spec = without_ids(service, networks);
-    spec.mode.replicated.iter_mut().for_each(|mode| mode.replicas = Some(0));
-    let constraints = spec.task_template.placement.get_or_insert_default().constraints.get_or_insert_default();
-    constraints.retain(|it| *it != data_constraint(service.name()) && it != UNSATISFIABLE_CONSTRAINT);
-    spec
-}
-
-/// The service's replica count or, if the user scaled it down for the migration, its previous one.
-fn desired_replicas(service: &Service) -> u64 {
-    let (current, previous) = (replicas(&service.spec), service.previous_spec.as_ref().and_then(replicas));
-    current.filter(|count| *count > 0).or(previous).or(current).unwrap_or(1)
-}
-
 fn replicas(spec: &ServiceSpec) -> Option<u64> {
     spec.mode.replicated.as_ref()?.replicas
 }
 
-fn named_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+pub(super) fn named_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     let mounts = spec.task_template.container_spec.iter().flat_map(|container| container.mounts.iter().flatten());
     mounts.filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
 }
 
-/// The label with which the user marks the nodes that have a service's volumes.
-fn data_label(service: &str) -> String {
-    format!("migrated.{service}")
+/// Whether a named volume keeps its files on a node's disk, and outlives a task.
+fn is_on_one_node(mount: &Mount) -> bool {
+    let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+    let has_option = |name| driver.and_then(|driver| driver.options.as_ref()).is_some_and(|it| it.contains_key(name));
+    matches!(driver.and_then(|driver| driver.name.as_deref()), None | Some("" | "local"))
+        && !["type", "device"].into_iter().any(has_option)
+        && ![".Task.ID", ".Task.Name"].iter().any(|field| mount.source.contains(field))
 }
 
-fn data_constraint(service: &str) -> String {
-    format!("node.labels.{}==true", data_label(service))
-}
-
-fn data_hint(service: &str) -> String {
-    format!(
-        "its tasks wait for their volumes: run skep migrate docker on each node that has them, then skep node update \
-         --label-add {}=true NODE",
-        data_label(service)
-    )
-}
-
-/// Whether a migrated service is confined to the nodes that have its volumes, and there is none yet.
-fn waits_for_data(service: &Service, nodes: &[Node]) -> bool {
-    let constraints =
-        service.spec.task_template.placement.as_ref().and_then(|placement| placement.constraints.as_ref());
-    constraints.is_some_and(|all| all.contains(&data_constraint(service.name())))
-        && find_marked_node(service.name(), nodes).is_none()
-}
-
-fn find_marked_node<'a>(service: &str, nodes: &'a [Node]) -> Option<&'a Node> {
-    nodes.iter().find(|node| node.spec.labels.as_ref().is_some_and(|labels| labels.contains_key(&data_label(service))))
-}
-
-fn to_config_spec(config: &Blob) -> BlobSpec {
-    BlobSpec { driver: None, ..config.spec.clone() }
-}
-
-/// The command that recreates a secret; Docker exposes everything but its content.
-fn secret_create_hint(secret: &Blob) -> String {
-    let labels = secret.spec.labels.iter().flatten().map(|(key, value)| format!("--label '{key}={value}' "));
-    let driver = secret.spec.templating.as_ref().and_then(|driver| driver.name.as_ref());
-    let driver = driver.map(|name| format!("--template-driver {name} ")).unwrap_or_default();
-    let labels = labels.collect::<String>();
-    format!("docker does not reveal its content: skep secret create {labels}{driver}{} FILE", secret.name())
+fn to_spec(blob: &Blob) -> BlobSpec {
+    BlobSpec { driver: None, ..blob.spec.clone() }
 }
 
 /// The command that reruns a job.
@@ -326,29 +373,4 @@ fn global_service_hint(name: &str) -> String {
         "docker runs it: docker service update --constraint-add {UNSATISFIABLE_CONSTRAINT} {name}, run this again, then skep service update \
          --constraint-rm {UNSATISFIABLE_CONSTRAINT} {name}"
     )
-}
-
-/// Plans the migration of a Docker node's labels, if it has any.
-fn plan_node_labels(node: &Node, local_swarm: &LocalSwarmInventory) -> Option<Item> {
-    let docker_labels: BTreeMap<String, String> = node.spec.labels.clone().filter(|labels| !labels.is_empty())?;
-    let name = node.hostname();
-    let Some(local_node) = local_swarm.nodes.iter().find(|candidate| candidate.hostname() == name) else {
-        return Some(Item::not_migrated(
-            Kind::Node,
-            name,
-            "it has labels, and is not in this swarm: skep swarm join, then run this again",
-        ));
-    };
-    let has_label = |(key, value): (&String, &String)| {
-        local_node.spec.labels.as_ref().and_then(|labels| labels.get(key)) == Some(value)
-    };
-    Some(match docker_labels.iter().all(has_label) {
-        true => Item::already_present(Kind::Node, name),
-        false => {
-            let formatted_labels: Vec<String> =
-                docker_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-            Item::to_create(Kind::Node, name, MigrationWork::Labels(docker_labels))
-                .with_note(format!("gets labels: {}", formatted_labels.join(", ")))
-        }
-    })
 }

@@ -3,13 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use skep_runtime::Roots;
 
-use super::inventory::{
-    DockerInventory, DockerSwarmInventory, Image, LocalInventory, LocalSwarmInventory, bridge_name,
-};
+use super::copies::{Relation, Writers};
+use super::inventory::{DaemonInfo, DockerInventory, DockerSwarmInventory, Image, bridge_name};
+use super::local::{LocalInventory, LocalSwarmInventory};
 use super::plan::{
     Item, Kind, MigrationAction, MigrationOptions, MigrationWork, Part, Plan, VolumeMode, build_migration_plan,
 };
@@ -35,9 +34,10 @@ fn docker_inventory() -> DockerInventory {
     let images = [Image {
         ids: vec!["sha256:5b27e7e646b359b6e085ffb1cc273118af402dfb26db2731d0dd5a9a15baf288".to_owned()],
         names: vec!["bb:1".parse().unwrap()],
+        ..Image::default()
     }];
     DockerInventory {
-        hostname: "host1".to_owned(),
+        info: DaemonInfo { name: "host1".to_owned(), ..DaemonInfo::default() },
         images: images.into(),
         volumes: volumes.volumes,
         networks: answer!("network-list"),
@@ -47,14 +47,15 @@ fn docker_inventory() -> DockerInventory {
             answer!("container-inspect-c3"),
             answer!("container-inspect-c4"),
         ],
-        swarm: None,
+        ..DockerInventory::default()
     }
 }
 
 /// The inventory of an empty skep node on the same host.
 fn empty(docker: &DockerInventory) -> LocalInventory {
     LocalInventory {
-        directories: docker.volumes.iter().map(|volume| volume.mountpoint.clone()).collect(),
+        directories: docker.volumes.iter().map(|volume| (volume.mountpoint.clone(), true)).collect(),
+        interrupted: docker.containers.iter().map(|it| containers::container_name(it).to_owned()).collect(),
         ..LocalInventory::default()
     }
 }
@@ -67,7 +68,11 @@ fn plan_lines(plan: &Plan, kind: Kind) -> Vec<String> {
         MigrationAction::Stays => '-',
     };
     let items = plan.items.iter().filter(|item| item.kind == kind);
-    items.map(|item| format!("{}{}", sign(item.fate), item.name.chars().take(8).collect::<String>())).collect()
+    let mut lines = Vec::from_iter(items.map(|item| format!("{}{:.8}", sign(item.fate), item.name)));
+    if kind == Kind::Container {
+        lines.sort_by_key(|line| line[1..].to_owned());
+    }
+    lines
 }
 
 fn found<'a>(plan: &'a Plan, name: &str) -> &'a Item {
@@ -75,15 +80,20 @@ fn found<'a>(plan: &'a Plan, name: &str) -> &'a Item {
 }
 
 #[test]
-fn migration_skips_volumes_in_use_and_their_containers_by_default() {
+fn migration_holds_the_copies_of_volumes_in_use_by_default() {
     let docker = docker_inventory();
     let local = empty(&docker);
     let plan = build_migration_plan(&docker, &local, &MigrationOptions::default());
     assert_eq!(plan_lines(&plan, Kind::Image), ["+bb:1"]);
-    assert_eq!(plan_lines(&plan, Kind::Volume), ["-vol1", "-7fc15f30", "-8a12163e", "+ffc13c02", "+76893102"]);
+    let writers = plan.items.iter().filter_map(|item| match &item.work {
+        Some(MigrationWork::Files(copy)) => Some(copy.writers == Writers::Running),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(writers), [true, true, true, false, false]);
     assert_eq!(plan_lines(&plan, Kind::Network), ["+mynet", "+plain"]);
-    assert_eq!(plan_lines(&plan, Kind::Container), ["-c1", "-c2", "+c3", "+c4"]);
-    assert!(found(&plan, "vol1").note.contains("docker stop c2"), "{}", found(&plan, "vol1").note);
+    plan.check_complete().unwrap();
+    let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
+    assert!(found(&plan, "vol1").note.contains("docker stop c2") && plan.check_complete().is_err(), "{plan:?}");
 
     let all = ["+c1", "+c2", "+c3", "+c4"];
     let live = build_migration_plan(&docker, &local, &MigrationOptions { live: true, ..MigrationOptions::default() });
@@ -108,7 +118,7 @@ fn migration_plan_skips_images_volumes_networks_and_containers_that_already_exis
     let docker = docker_inventory();
     let local = LocalInventory {
         images: docker.images.clone(),
-        volumes: docker.volumes.iter().map(|volume| (volume.name.clone(), None)).collect(),
+        volumes: docker.volumes.iter().map(|volume| (volume.name.clone(), Relation::Ahead)).collect(),
         networks: docker.networks.clone(),
         containers: ["c1", "c2", "c3", "c4"].map(|name| (name.to_owned(), "exited".to_owned())).into(),
         ..empty(&docker)
@@ -120,32 +130,60 @@ fn migration_plan_skips_images_volumes_networks_and_containers_that_already_exis
     let containers = [("c3".to_owned(), "created".to_owned())].into();
     let local = LocalInventory { containers, ..local };
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
-    assert!(matches!(found(&plan, "c3").work, Some(MigrationWork::Start)));
+    assert!(matches!(found(&plan, "c3").work, Some(MigrationWork::Start(_))));
     assert_eq!(plan_lines(&plan, Kind::Container), ["+c1", "+c2", "+c3", "+c4"]);
 }
 
 #[test]
-fn migration_does_not_start_container_whose_volume_was_copied_before_it_exited() {
+fn migration_refuses_the_containers_of_a_volume_that_has_changed_on_both_sides() {
     let docker = docker_inventory();
-    // The volume of container c4, which exited at 19:17.
+    // The volume of container c4.
     let volume = "7689310210e1bd0bb527c079efff8a41bcd52823b5f934e9affd19260a11d10b";
-    for (copied, is_started) in
-        [(Some("2026-11-27T19:00:00Z"), false), (Some("2026-11-27T20:00:00Z"), true), (None, true)]
-    {
-        let copied = copied.map(|time| time.parse::<Timestamp>().unwrap());
-        let local = LocalInventory { volumes: [(volume.to_owned(), copied)].into(), ..empty(&docker) };
+    for relation in [Relation::Same, Relation::Behind, Relation::Ahead, Relation::Conflict("both".to_owned())] {
+        let local = LocalInventory { volumes: [(volume.to_owned(), relation.clone())].into(), ..empty(&docker) };
         let options = MigrationOptions { start: true, live: true, ..MigrationOptions::default() };
         let plan = build_migration_plan(&docker, &local, &options);
-        let item = found(&plan, "c4");
-        assert_eq!(matches!(&item.work, Some(MigrationWork::Container(creation)) if creation.starts), is_started);
-        assert_eq!((plan.check_complete().is_ok(), item.note.is_empty()), (is_started, is_started), "{}", item.note);
-        let local = LocalInventory { containers: [("c4".to_owned(), "created".to_owned())].into(), ..local };
-        let second_plan = build_migration_plan(&docker, &local, &options);
-        assert_eq!(matches!(found(&second_plan, "c4").work, Some(MigrationWork::Start)), is_started);
-        assert_eq!(found(&second_plan, "c4").note.contains(&format!("skep volume rm {volume}")), !is_started);
+        let is_started = matches!(&found(&plan, "c4").work, Some(MigrationWork::Container(it)) if it.start.is_some());
+        let is_conflict = matches!(relation, Relation::Conflict(_));
+        assert_eq!((is_started, plan.check_complete().is_ok()), (!is_conflict, !is_conflict), "{relation:?}");
+        assert_eq!(found(&plan, volume).work.is_some(), relation == Relation::Behind);
         // Container c1 is running, and keeps writing to the volume that is being copied.
         assert!(found(&plan, "c1").note.ends_with("docker stop c1, then run this again"));
     }
+}
+
+/// The fields are those of API 1.52, as Docker 29 with the containerd image store sends them.
+#[test]
+fn inventory_reads_the_responses_of_docker_29() {
+    let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
+    let (index, manifest) = (digest("1"), digest("2"));
+    let descriptor =
+        serde_json::json!({"mediaType": "application/vnd.oci.image.index.v1+json", "digest": index, "size": 1});
+    let responses = serde_json::json!({
+        "info": {"Name": "host1", "DockerRootDir": "/var/lib/docker", "Swarm": {"LocalNodeState": "active", "RemoteManagers": null}},
+        "images": [{
+            "Id": index, "RepoTags": [format!("app@{index}")], "RepoDigests": [format!("app@{index}")], "Descriptor": descriptor,
+            "Manifests": [{"ID": manifest, "Kind": "image", "Available": true}],
+        }],
+        "networks": [{"Name": "app", "Driver": "bridge", "Scope": "local", "IPAM": {"Config": [{"Subnet": "172.18.0.0/16", "IPRange": ""}]}}],
+        "containers": [{
+            "Id": "c1", "Name": "/web.1.t1", "Image": index, "Driver": "overlayfs", "State": {"Running": true},
+            "Storage": {"RootFS": {"Snapshot": {"Name": "overlayfs"}}}, "ImageManifestDescriptor": descriptor,
+            "Config": {"Image": format!("app:1@{index}"), "Labels": {"com.docker.swarm.task.id": "t1"}},
+            "NetworkSettings": {"SandboxID": "s", "Ports": {}, "Networks": {"app": {"IPAMConfig": null, "GwPriority": 0}}},
+        }],
+    });
+    let docker = DockerInventory::read(&responses).unwrap();
+    assert!(docker.is_in_swarm() && docker.swarm.is_none());
+    let plan = build_migration_plan(&docker, &LocalInventory::default(), &MigrationOptions::default());
+    let Some(MigrationWork::Image(image, names)) = &plan.items[0].work else { panic!("{plan:?}") };
+    assert_eq!((&image.ids, image.names.len()), (&vec![index, manifest], 0));
+    assert_eq!(
+        Vec::from_iter(names.iter().map(|it| it.familiar_reference())),
+        [format!("app:migrated-{}", "1".repeat(32))]
+    );
+    let Some(MigrationWork::Network(request)) = &found(&plan, "app").work else { panic!("{plan:?}") };
+    assert_eq!(request.ipam.as_ref().unwrap().config.as_ref().unwrap()[0].subnet.as_deref(), Some("172.18.0.0/16"));
 }
 
 #[test]
@@ -159,7 +197,7 @@ fn migration_starts_no_container_while_docker_uses_the_copied_volume() {
         let plan = build_migration_plan(&docker, &empty(&docker), &options);
         let item = found(&plan, "c4");
         let Some(MigrationWork::Container(creation)) = &item.work else { panic!("{item:?}") };
-        assert_eq!(creation.starts, is_started, "{}", item.note);
+        assert_eq!(creation.start.is_some(), is_started, "{}", item.note);
         assert_eq!(item.note.ends_with("docker stop c5, then run this again"), !is_started, "{}", item.note);
     }
 }
@@ -177,6 +215,7 @@ fn migration_adds_missing_tags_and_refuses_a_tag_of_another_local_image() {
     let image = |id: &str, names: &[&str]| Image {
         ids: vec![id.to_owned()],
         names: names.iter().map(|name| name.parse().unwrap()).collect(),
+        ..Image::default()
     };
     let docker = DockerInventory {
         images: vec![image("1", &["a:1", "a:2"]), image("2", &["b:1"]), image("3", &[])],
@@ -215,7 +254,7 @@ fn migration_reports_conflicting_bridges_and_overlapping_subnets() {
     let local =
         LocalInventory { bridges: BTreeSet::from([bridge_name(plain)]), networks: vec![other], ..empty(&docker) };
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { live: true, ..MigrationOptions::default() });
-    assert!(found(&plan, "plain").note.contains("docker network rm plain"));
+    assert!(found(&plan, "plain").note.contains("docker has the same addresses"));
     assert!(found(&plan, "mynet").note.contains("its subnet overlaps with network ours (10.99.0.0/24)"));
     assert_eq!(plan_lines(&plan, Kind::Container), ["+c1", "-c2", "+c3", "+c4"]);
 }
@@ -271,12 +310,13 @@ fn migration_orders_containers_after_their_dependencies() {
 }
 
 #[test]
-fn swarm_migration_skips_secrets_and_defers_dependent_services() {
+fn swarm_migration_waits_for_the_switch_and_for_unreadable_secrets() {
     let swarm = DockerSwarmInventory {
         configs: read(r#"[{"ID":"a","Spec":{"Name":"c1","Labels":{},"Data":"aG9uZXk="}}]"#),
         secrets: read(r#"[{"ID":"b","Spec":{"Name":"s1","Labels":{"k":"v"}}}]"#),
         services: answer!("service-list-status"),
         nodes: answer!("node-list"),
+        tasks: Vec::new(),
     };
     let mut docker = DockerInventory {
         networks: vec![answer!("network-inspect-app")],
@@ -284,8 +324,7 @@ fn swarm_migration_skips_secrets_and_defers_dependent_services() {
         ..DockerInventory::default()
     };
     let plan = build_migration_plan(&docker, &LocalInventory::default(), &MigrationOptions::default());
-    assert!(plan.items.iter().all(|item| item.fate == MigrationAction::Stays), "{plan:?}");
-    assert!(found(&plan, "app").note.contains("skep swarm init"));
+    assert!(plan.steps().is_empty() && found(&plan, "app").note == "at the switch", "{plan:?}");
 
     let node = docker.swarm.as_ref().unwrap().nodes[0].clone();
     let mut ours = LocalSwarmInventory { nodes: vec![node], ..LocalSwarmInventory::default() };
@@ -298,7 +337,7 @@ fn swarm_migration_skips_secrets_and_defers_dependent_services() {
         (vec!["+c1".to_owned()], vec!["+host1".to_owned()])
     );
     let secret = plan.items.iter().find(|item| item.kind == Kind::Secret).unwrap();
-    assert!(secret.note.ends_with("skep secret create --label 'k=v' s1 FILE"), "{}", secret.note);
+    assert!(secret.note.starts_with("docker does not reveal its content"), "{}", secret.note);
     assert_eq!(plan_lines(&plan, Kind::Service), ["-s2", "-j1", "+s3", "-s1"]);
     assert_eq!(found(&plan, "s3").note, "without tasks: docker service scale s3=0, then skep service scale s3=2");
 
@@ -308,7 +347,8 @@ fn swarm_migration_skips_secrets_and_defers_dependent_services() {
     assert!(found(&plan, "s2").note.contains("docker service update --constraint-add"), "{}", found(&plan, "s2").note);
     assert!(found(&plan, "j1").note.contains("skep service create --mode replicated-job --name j1 bb:1"));
     let service = plan.items.iter().find(|item| item.kind == Kind::Service && item.name == "s1").unwrap();
-    let Some(MigrationWork::Service(spec, _)) = &service.work else { panic!("{service:?}") };
+    let Some(MigrationWork::Service(creation)) = &service.work else { panic!("{service:?}") };
+    let spec = &creation.spec;
     assert_eq!(spec.task_template.networks.as_ref().unwrap()[0].target.as_deref(), Some("app"));
     assert_eq!(spec.task_template.container_spec.as_ref().unwrap().secrets.as_ref().unwrap()[0].secret_id, None);
     let request = networks::to_create_request(&docker.networks[0], &local);
@@ -319,17 +359,17 @@ fn swarm_migration_skips_secrets_and_defers_dependent_services() {
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
 
-    // The copy of the service's volume is older than Docker's data.
+    // The service's volume has changed on both sides.
     let mut user: Container = answer!("container-inspect-c4");
     user.mounts[0].name = "vv".to_owned();
     docker.containers.push(user);
     docker.volumes.push(Volume { name: "vv".to_owned(), ..Volume::default() });
-    local.volumes.insert("vv".to_owned(), Some(Timestamp::UNIX_EPOCH));
+    local.volumes.insert("vv".to_owned(), Relation::Conflict(String::new()));
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
 
     // The copy is newer, but Docker keeps using the original volume.
-    local.volumes.insert("vv".to_owned(), Some("2026-11-27T20:00:00Z".parse().unwrap()));
+    local.volumes.insert("vv".to_owned(), Relation::Ahead);
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "+s1"]);
     docker.containers[0].state.running = true;

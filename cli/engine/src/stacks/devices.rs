@@ -1,5 +1,7 @@
 //! Converts a Compose service's devices and GPU requests to the host paths and CDI names that its tasks use. No I/O.
 
+use std::collections::BTreeMap;
+
 use skep_common::names::is_cdi_device;
 use skep_compose::model::{DeviceRequest, Service};
 use skep_compose::{Project, Warning};
@@ -55,6 +57,18 @@ pub(super) fn to_device_mappings(
     Ok(devices)
 }
 
+/// The GPUs that the service asks for by number, as generic resources, which the nodes advertise from their CDI files.
+pub(super) fn count_gpus(service: &Service) -> impl Iterator<Item = (String, i64)> {
+    let mut counts = BTreeMap::new();
+    for request in device_requests("", service).into_iter().flat_map(|(_, requests)| requests) {
+        let vendor = Some(requested_driver_name(request)).filter(|name| !name.is_empty()).unwrap_or("nvidia");
+        if let Some(count @ 1..) = request.count.filter(|_| request.device_ids.is_empty()) {
+            *counts.entry(format!("{vendor}.com-gpu")).or_default() += count.min(GPU_COUNT_MAX);
+        }
+    }
+    counts.into_iter()
+}
+
 /// The devices requested by capability, from both Compose keys that can request them.
 fn device_requests<'a>(key: &'a str, service: &'a Service) -> [(Vec<&'a str>, &'a [DeviceRequest]); 2] {
     let reservations = service.deploy.as_ref().and_then(|deploy| deploy.resources.reservations.as_ref());
@@ -87,7 +101,8 @@ fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
     let ids = match (request.device_ids.as_slice(), request.count) {
         ([], _) if vendor == "cdi" => return Err("the driver cdi needs the devices' names, in device_ids".to_owned()),
         ([], None | Some(..0)) => vec!["all".to_owned()],
-        ([], Some(count)) => (0..count.min(GPU_COUNT_MAX)).map(|number| number.to_string()).collect(),
+        // The scheduler chooses them: see `count_gpus`.
+        ([], Some(_)) => Vec::new(),
         (ids, _) => ids.to_vec(),
     };
     let is_qualified = |id: &str| vendor == "cdi" || id.contains('=');
@@ -122,8 +137,9 @@ mod tests {
     #[test]
     fn stack_gpu_requests_convert_to_cdi_device_names() {
         assert_eq!(names("gpus: all").unwrap(), ["nvidia.com/gpu=all"]);
-        let two = names(&reserved("driver: nvidia, count: 2, capabilities: [gpu]")).unwrap();
-        assert_eq!(two, ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]);
+        let two = reserved("driver: nvidia, count: 2, capabilities: [gpu]");
+        assert_eq!(names(&two).unwrap(), [""; 0]);
+        assert_eq!(Vec::from_iter(count_gpus(&project(&two).services["web"])), [("nvidia.com-gpu".to_owned(), 2)]);
         for (keys, expected) in [
             ("driver: cdi, device_ids: [nvidia.com/gpu=all], capabilities: [any]", "nvidia.com/gpu=all"),
             ("driver: amd, device_ids: [\"1\"], capabilities: [gpu]", "amd.com/gpu=1"),

@@ -296,11 +296,10 @@ fn to_resource_requirements(service: &Service) -> ResourceRequirements {
     let discrete_resources =
         resource_reservations.generic_resources.iter().filter_map(|resource| resource.discrete_resource_spec.as_ref());
     let discrete_resources: Vec<GenericResource> = discrete_resources
-        .map(|resource| GenericResource {
-            discrete_resource_spec: Some(DiscreteResource {
-                kind: Some(resource.kind.clone()),
-                value: Some(resource.value),
-            }),
+        .map(|resource| (resource.kind.clone(), resource.value))
+        .chain(devices::count_gpus(service))
+        .map(|(kind, count)| GenericResource {
+            discrete_resource_spec: Some(DiscreteResource { kind: Some(kind), value: Some(count) }),
             named_resource_spec: None,
         })
         .collect();

@@ -19,6 +19,7 @@ use skep_net::SandboxId;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
+use super::gpus;
 use super::volumes::probe;
 use super::watch::{self, DirectoryWatch};
 use super::{
@@ -185,9 +186,11 @@ impl Controller for TaskController {
                 if is_one_off(&task.service_annotations) {
                     one_off::require_existing_volumes(&executor.runtime, &task)?;
                 }
-                let config = task_to_container::container_config(&task, &hostname(), |network| {
+                let mut config = task_to_container::container_config(&task, &hostname(), |network| {
                     executor.assigned_network(network)
                 })?;
+                probe::check_not_held(&executor.runtime, &config, &set_cause)?;
+                config.device_requests.extend(gpus::request_for(&task, || executor.runtime.devices())?);
                 let created_container = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
                 tracing::debug!(container.id = %created_container.id, "created");
                 executor.set_task_container(&task, Some(created_container.id));

@@ -8,6 +8,7 @@ mod acme;
 mod controller;
 mod dns;
 mod engine_hooks;
+mod gpus;
 mod health;
 mod hooks;
 mod image_gc;
@@ -422,7 +423,10 @@ impl Executor for NodeExecutor {
             // If the advertised settings cannot be read, the managers keep the node's previous description.
             let labels_and_resources =
                 engine.map(|engine| engine.advertised()).transpose().map_err(from_engine_error)?;
-            let (engine_labels, generic_resources) = labels_and_resources.unwrap_or_default();
+            let (engine_labels, mut generic_resources) = labels_and_resources.unwrap_or_default();
+            let devices = state.runtime.devices();
+            let devices = Vec::from_iter(devices.names().take(DEVICES_MAX));
+            gpus::advertise(&mut generic_resources, &devices);
             let underlay = state.runtime.net().underlay_info(data_path).map_err(from_net_error)?;
             Ok(NodeDescription {
                 hostname: hostname(),
@@ -435,7 +439,7 @@ impl Executor for NodeExecutor {
                 engine_version: VERSION.to_owned(),
                 engine_labels,
                 load_balancer: load_balancer(state.runtime.net()).to_owned(),
-                devices: state.runtime.devices().names().take(DEVICES_MAX).map(str::to_owned).collect(),
+                devices: devices.into_iter().map(str::to_owned).collect(),
                 keeps_source: true,
                 underlay_mtu: underlay.underlay_mtu.unwrap_or(0),
                 routes: underlay.routes.iter().map(ToString::to_string).collect(),

@@ -161,6 +161,7 @@ impl Volumes {
         let directory = self.directory().join(name);
         let _volume_dir_lock = VolumeGuard::acquire(&directory, File::try_lock_shared, START_TIMEOUT)?
             .ok_or_else(|| busy_error(name, BEING_READ))?;
+        self.check_not_held(name)?;
         if let Some(operation) = read_marker(&directory.join(LOCKED))? {
             return Err(busy_error(name, locked_reason(name, &operation)));
         }
@@ -185,6 +186,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`]; [`Error::VolumeConflict`] if it is backed by its own mount.
     pub fn pin(&self, name: &str) -> Result<VolumeGuard> {
         self.check_no_own_mount(name)?;
+        self.check_not_held(name)?;
         // With both markers, the volume is locked by an operation that has installed only some of its volumes so far.
         if let Some(operation) = read_marker(&self.directory().join(name).join(LOCKED))?
             && read_marker(&self.directory().join(name).join(INSTALLED))?.is_some()

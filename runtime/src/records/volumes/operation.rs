@@ -177,6 +177,7 @@ impl Volumes {
     /// [`Error::NoSuchVolume`], or a file cannot be changed.
     pub fn unlock(&self, name: &str) -> Result<()> {
         self.get(name)?;
+        self.end_hold(name)?;
         self.remove_operation_leftovers();
         let Some(operation_id) = self.holder(name)? else { return Ok(()) };
         let operation = self.operation(&operation_id)?;

@@ -20,6 +20,7 @@ mod install;
 mod log_search;
 mod measure;
 mod metrics;
+mod migrate;
 mod peers;
 mod problems;
 mod proxy;
@@ -43,7 +44,7 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// The benchmarks that can be run individually: name, function and default number of rounds.
-const PARTS: [Part; 17] = [
+const PARTS: [Part; 18] = [
     ("containers", containers::measure, 15),
     ("compose", compose::measure, 5),
     ("images", images::measure, 5),
@@ -59,6 +60,7 @@ const PARTS: [Part; 17] = [
     ("churn", churn::measure, 3),
     ("api", api::measure, 9),
     ("volumes", volumes::measure, 3),
+    ("migrate", migrate::measure, 3),
     ("status", status::measure, 5),
     ("install", install::measure, 3),
 ];

@@ -28,7 +28,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("cli/worker", "base cluster common dns01 http image net proxy routes runtime volumes"),
     (
         "cli/engine",
-        "base buildkit cluster common compose docker-types http image net proxy routes runtime traefik worker",
+        "base buildkit cluster common compose docker-types http image net proxy routes runtime traefik volumes worker",
     ),
     ("cli/client", "common compose"),
     ("cli/api", "common engine image runtime"),

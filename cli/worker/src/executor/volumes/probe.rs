@@ -12,7 +12,7 @@ use skep_cluster::api::{
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{Task, TaskCause};
-use skep_runtime::config::MountType;
+use skep_runtime::config::{ContainerConfig, MountType};
 use skep_runtime::{Runtime, Volume};
 
 use crate::volume_data::identity;
@@ -89,6 +89,22 @@ pub(in crate::executor) fn check_task_data(
         {
             set_cause(TaskCause::data_unavailable(&name));
             return Err(ExecutorError::Temporary(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Fails with a temporary error while one of a task's volumes waits for `migrate docker --switch`.
+pub(in crate::executor) fn check_not_held(
+    runtime: &Runtime,
+    config: &ContainerConfig,
+    set_cause: impl FnOnce(TaskCause),
+) -> Result<(), ExecutorError> {
+    for mount in &config.mounts {
+        let MountType::Volume { name, .. } = &mount.kind else { continue };
+        if let Err(error) = runtime.volumes().check_not_held(name) {
+            set_cause(TaskCause::data_unavailable(name));
+            return Err(ExecutorError::Temporary(chain_of(&error)));
         }
     }
     Ok(())

@@ -36,8 +36,11 @@ pub(super) fn report(runtime: &Runtime, kept: Option<&KeptVolumes>) -> Result<BT
         }
         let identity = identity::read(&runtime.volumes(), &volume.name).ok().flatten();
         found.identity = identity.map(|identity| DataIdentity { positions: Vec::new(), ..identity });
+        found.created_ns = i64::try_from(volume.created.as_nanosecond()).unwrap_or_default();
         found.has_device = volume.options.contains_key("device");
-        found.has_files = !found.has_device && has_files(&volume).unwrap_or(true);
+        // A held volume may be about to get Docker's files.
+        let is_held = runtime.volumes().is_held(&volume.name).unwrap_or(true);
+        found.has_files = is_held || !found.has_device && has_files(&volume).unwrap_or(true);
         found.stack = OWNER_LABELS.iter().find_map(|label| volume.labels.get(*label)).cloned().unwrap_or_default();
         report.insert(volume.name, found);
     }
