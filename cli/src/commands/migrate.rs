@@ -77,6 +77,7 @@ fn switch(node: &Node, args: &Flags, options: &MigrationOptions) -> Result<i32> 
         let exit_code = apply_plan(node, None, &migration.plan).await?;
         output::print(&format!("\n{leftovers}"))?;
         if exit_code == 0 {
+            output::print_line("Waiting for the containers and services to run")?;
             print_warnings(&node.engine().finish_switch(&migration, options).await?);
         }
         migration.plan.check_complete()?;
@@ -102,7 +103,7 @@ fn go_back(node: &Node, args: &Flags) -> Result<i32> {
             }
         }
         node.engine().finish_way_back().await?;
-        output::print_line("Docker has the current data of this host. Start dockerd once every node is back.")?;
+        output::print_line("Docker's volumes on this host are current. Start dockerd once every node is back.")?;
         Ok(0)
     })
 }

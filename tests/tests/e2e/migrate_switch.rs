@@ -183,6 +183,7 @@ fn volume_that_has_changed_on_both_sides_is_refused_in_both_directions() {
     let lab = Lab::new(1).unwrap();
     let host = Host::new(&lab, 1);
     host.docker(&format!("run -d --name app --restart always -v data:/data {SLEEPER}"));
+    host.docker(&format!("run -d --name without-restart {SLEEPER}"));
     host.migrate("--back").fails_saying(1, &["not prepared"]);
     host.migrate("--force").ok();
     host.docker("create --name late busybox true");
@@ -192,6 +193,8 @@ fn volume_that_has_changed_on_both_sides_is_refused_in_both_directions() {
     host.migrate("--force").ok();
     host.stop();
     host.migrate("--switch").ok();
+    assert_eq!(host.running(), ["app", "without-restart"]);
+    skep(host.node, "stop without-restart").ok();
     write(host.node, "data", "skep's");
 
     host.start();
@@ -208,8 +211,11 @@ fn volume_that_has_changed_on_both_sides_is_refused_in_both_directions() {
 
     let original = host.docker_volume("data");
     fs::rename(&original, original.with_extension("old")).unwrap();
-    host.migrate("--back").ok();
+    skep(host.node, &format!("run -d --name tool -v data:/data:ro -v /scratch {SLEEPER}")).ok();
+    assert!(host.migrate("--back").ok().contains("docker has no such volume"));
     host.start();
+    host.migrate("--force").ok();
+    assert_eq!(skep(host.node, "inspect -f {{.State.Status}} tool").ok(), "exited");
     assert_eq!(host.docker("exec app ls /data").lines().count(), 1);
     assert!(!original.join("from-docker").exists() && original.with_extension("old").join("from-docker").exists());
 }
@@ -257,7 +263,8 @@ fn furnish_swarm(hosts: &[Host<'_>; 3], database: &Database) {
     }
     two.docker("run --rm -v data:/data busybox touch /data/earlier-task");
     one.docker("node update --label-add disk=fast node3");
-    one.docker("network create -d overlay back");
+    one.docker("network create -d overlay --attachable back");
+    one.docker("config create page /etc/debian_version");
     one.docker("secret create key /etc/debian_version");
     let create = "service create -d --restart-delay 100ms --name";
     one.docker(&format!(
@@ -265,14 +272,19 @@ fn furnish_swarm(hosts: &[Host<'_>; 3], database: &Database) {
         database.docker_arguments()
     ));
     one.docker(&format!("{create} agent --mode global --secret key --mount src=state,dst=/state {SLEEPER}"));
-    one.docker(&format!("{create} web --network back -p 8080:80 nginx"));
+    one.docker(&format!("{create} web --network back --config src=page,target=/www/page -p 8080:80 nginx"));
     one.wait_docker("service ls --format {{.Name}}:{{.Replicas}}", "agent:3/3\ndb:1/1\nweb:1/1");
+    one.docker(&format!(
+        "{create} zero --restart-condition on-failure --mount src=runs,dst=/runs busybox mktemp -p /runs"
+    ));
+    one.wait_docker("service ps --format {{.CurrentState}} zero", "Complete");
     database.wait_for_commits();
 }
 
 fn assert_swarm_runs(lab: &Lab, database: &Database) {
     database.assert_intact_on(lab.node(3));
     swarm::wait_running(lab.node(1), "agent", 3);
+    assert_eq!(skep(lab.node(1), "service ps -q zero").ok(), "", "a service that had ended has run again");
     let secret = format!("exec {} cat /run/secrets/key", swarm::container_of(lab.node(2), "agent"));
     assert_eq!(skep(lab.node(2), &secret).ok(), fs::read_to_string("/etc/debian_version").unwrap().trim());
     for node in &lab.nodes {
@@ -287,15 +299,45 @@ fn swarm_moves_to_skep_and_back_by_the_guide_without_its_registry() {
     let database = Database::sqlite(&lab).unwrap();
     let hosts = [1, 2, 3].map(|number| Host::new(&lab, number));
     furnish_swarm(&hosts, &database);
+    hosts[1].docker(&format!("run -d --name attached --network back {SLEEPER}"));
     let mut dockerds = hosts.map(|host| host.dockerd).into_iter();
     lab.registry.stop();
     let hosts = [1, 2, 3].map(|number| Host { node: lab.node(number), dockerd: dockerds.next().unwrap() });
 
+    assert!(hosts.iter().all(|host| !host.migrate("--dry-run").ok().contains("/www/page")), "a config is no loss");
     follow_guide(&lab, &hosts, "A swarm");
     assert_swarm_runs(&lab, &database);
+    assert!(hosts[1].running().contains(&"attached".to_owned()));
     follow_guide(&lab, &hosts, "Go back");
     database.wait_for_commits();
     hosts[0].wait_docker("service ls --format {{.Name}}:{{.Replicas}}", "agent:3/3\ndb:1/1");
+}
+
+#[test]
+fn switch_refuses_services_that_have_changed_since_the_preparation() {
+    let lab = Lab::new(1).unwrap();
+    let host = Host::new(&lab, 1);
+    host.docker(&format!("swarm init --advertise-addr {}", host.node.address));
+    let create = |name: &str| host.docker(&format!("service create -d --replicas 0 --name {name} {SLEEPER}"));
+    for name in ["earlier", "kept", "removed", "updated"] {
+        create(name);
+    }
+    host.docker("service rm earlier");
+    host.migrate("--force").ok();
+    host.docker("service update -d --env-add V=2 updated");
+    host.docker("service rm removed");
+    let new_id = create("new");
+    host.stop();
+    let refusal = host.migrate("--switch").fails_saying(1, &["services have changed", "removed", "updated", &new_id]);
+    assert_eq!(refusal.split(['(', ')']).nth(1).unwrap().split(", ").count(), 3, "{refusal}");
+
+    host.start();
+    host.wait_docker("service ls", "new");
+    host.migrate("--force").ok();
+    host.stop();
+    swarm::init(host.node);
+    assert!(!host.migrate("--switch").ok().contains("cannot be read"));
+    assert_eq!(skep(host.node, "service ls --format {{.Name}}").ok(), "kept\nnew\nupdated");
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl Engine {
 
     async fn migrate_item(&self, item: &Item) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), item.name.clone());
-        if matches!(item.work, Some(MigrationWork::Leave(_) | MigrationWork::Stop | MigrationWork::Return(_))) {
+        if matches!(item.work, Some(MigrationWork::Leave(_) | MigrationWork::Stop { .. } | MigrationWork::Return(_))) {
             self.edit_saved(|saved| saved.is_switched = false)?;
         }
         match &item.work {
@@ -128,7 +128,7 @@ impl Engine {
             Some(MigrationWork::Node(change)) => self.swarm().await?.change_node(&name, change).await?,
             Some(MigrationWork::Service(creation)) => return self.migrate_service(creation).await,
             Some(MigrationWork::Leave(agent)) => return self.leave_for_docker(agent).await,
-            Some(MigrationWork::Stop) => self.stop_for_docker(&name).await?,
+            Some(MigrationWork::Stop { is_copy }) => self.stop_for_docker(&name, *is_copy).await?,
             Some(MigrationWork::Return(original)) => {
                 let pair = self.volume_pair(&name, original)?;
                 let old_files = run_blocking(move || pair.copy_back()).await?;

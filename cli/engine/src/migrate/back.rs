@@ -40,9 +40,16 @@ impl Engine {
         let local = DockerInventory { containers: self.inspect_all_containers()?, ..DockerInventory::default() };
         for container in sort_by_dependencies(&local).into_iter().rev().filter(replaces_docker) {
             if !is_swarm_task(container) && container.state.status != "created" {
-                items.push(
-                    Item::to_create(Kind::Container, container_name(container), MigrationWork::Stop).with_note("stops"),
-                );
+                let (name, original) =
+                    (container_name(container), docker.containers.iter().find(|it| it.name == container.name));
+                let stays_down = |it: &&Container| {
+                    it.state.running
+                        && !matches!(it.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
+                };
+                let note =
+                    original.filter(stays_down).map(|_| format!("stops; start docker's with docker start {name}"));
+                let work = MigrationWork::Stop { is_copy: original.is_some() };
+                items.push(Item::to_create(Kind::Container, name, work).with_note(note.as_deref().unwrap_or("stops")));
             }
         }
         let local_volumes = self.runtime()?.volumes().list()?;
@@ -69,7 +76,7 @@ impl Engine {
                 None => continue,
             });
         }
-        let new_volumes = local_volumes.iter().filter(|local| !local.anonymous && docker.volume(&local.name).is_none());
+        let new_volumes = local_volumes.iter().filter(|local| docker.volume(&local.name).is_none());
         let reason = "docker has no such volume: if it needs one, use skep volume export";
         items.extend(new_volumes.map(|local| Item::not_needed(Kind::Volume, &local.name, reason)));
         Ok(Plan { items })
@@ -104,8 +111,9 @@ impl Engine {
         .await
     }
 
-    /// Stops a container for good: `--restart always` would start it at the next boot, beside Docker's.
-    pub(super) async fn stop_for_docker(&self, name: &str) -> Result<()> {
+    /// Stops a container for good: `--restart always` would start it at the next boot, beside Docker's. The next migration may replace
+    /// a copy of Docker's container, but no other.
+    pub(super) async fn stop_for_docker(&self, name: &str, is_copy: bool) -> Result<()> {
         let (engine, name) = (self.clone(), name.to_owned());
         run_blocking(move || {
             let restart_policy = Some(RestartPolicy { name: "no".to_owned(), ..RestartPolicy::default() });
@@ -114,7 +122,7 @@ impl Engine {
                 &UpdateContainer::read(&UpdateRequest { restart_policy, ..Default::default() })?,
             )?;
             engine.stop_container(&name, &StopOptions::default())?;
-            match engine.remember_container(&name) {
+            match if is_copy { engine.remember_container(&name) } else { Ok(()) } {
                 // It had `--rm`.
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
                 result => result,

@@ -153,7 +153,7 @@ pub(super) fn to_create_request(container: &Container, docker: &DockerInventory)
         matches!(host.network_mode.as_str(), "host" | "none") || host.network_mode.starts_with(CONTAINER_MODE_PREFIX);
     let endpoints = container.network_settings.networks.iter().filter(|_| !has_no_endpoints);
     let endpoints: Named<EndpointSettings> = endpoints
-        .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings)))
+        .map(|(network, settings)| (network.clone(), requested_endpoint_settings(container, network, settings, docker)))
         .collect();
     let body = CreateRequest {
         config: to_migrated_config(container, docker),
@@ -250,11 +250,17 @@ fn replace_id_with_name(namespace_mode: &str, docker: &DockerInventory) -> Strin
 
 /// The endpoint settings that the user requested. The rest was assigned by Docker: the old addresses, and the
 /// container's id as an alias.
-fn requested_endpoint_settings(container: &Container, network: &str, settings: &EndpointSettings) -> EndpointSettings {
+fn requested_endpoint_settings(
+    container: &Container,
+    network: &str,
+    settings: &EndpointSettings,
+    docker: &DockerInventory,
+) -> EndpointSettings {
     let mut aliases = settings.aliases.clone().unwrap_or_default();
     aliases.retain(|alias| alias != short_id(container));
     EndpointSettings {
-        ipam_config: settings.ipam_config.clone(),
+        // Docker reports an address that the swarm has assigned as if the user had requested it.
+        ipam_config: settings.ipam_config.clone().filter(|_| !docker.is_swarm_network(network)),
         links: settings.links.clone(),
         aliases: Some(aliases).filter(|_| network != "bridge"),
         driver_opts: settings.driver_opts.clone(),

@@ -14,16 +14,16 @@ use walkdir::WalkDir;
 
 use super::containers::{container_name, is_one_off, is_swarm_task};
 use super::inventory::{DockerInventory, bridge_name};
+use super::raft_log::find_changed_services;
 use crate::docker::container::Container;
 use crate::error::{Error, Result};
 
-/// How long Docker's swarm may run on after the last preparation. Its store is encrypted, so a later change cannot be seen.
+/// How long Docker's swarm may run on after the last preparation. Meanwhile, it may move tasks to other nodes and their volumes.
 const SWARM_AGE_MAX_SECONDS: i64 = 3600;
 /// Docker's default for the time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT_SECONDS: i64 = 10;
 /// How long dockerd may take to signal a container, and to record its exit.
 const STOP_SLACK_SECONDS: i64 = 5;
-const PREPARE_AGAIN: &str = "start dockerd, run `skep migrate docker`, and stop dockerd again";
 
 /// The needed fields of a container's `config.v2.json`.
 #[derive(Default, Deserialize)]
@@ -34,7 +34,8 @@ struct StoredContainer {
     managed: bool,
     has_been_manually_stopped: bool,
     state: StoredState,
-    secret_references: Option<Vec<SecretReference>>,
+    secret_references: Option<Vec<BlobReference>>,
+    config_references: Option<Vec<BlobReference>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -45,10 +46,18 @@ struct StoredState {
     finished_at: Timestamp,
 }
 
-#[derive(Deserialize)]
-struct SecretReference {
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct BlobReference {
     #[serde(rename = "SecretID")]
     id: String,
+    file: Option<BlobFile>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct BlobFile {
+    name: PathBuf,
 }
 
 /// Docker's containers as they are on the disk now, by ID.
@@ -95,6 +104,13 @@ impl<'a> DockerDisk<'a> {
         Ok(())
     }
 
+    /// The paths at which a task has secrets and configs. Docker reports their mount points as changed files.
+    pub(super) fn blob_targets(&self, container: &Container) -> Vec<PathBuf> {
+        let stored = self.containers.get(&container.id).into_iter();
+        let references = stored.flat_map(|it| it.secret_references.iter().chain(&it.config_references).flatten());
+        references.filter_map(|reference| Some(Path::new("/").join(&reference.file.as_ref()?.name))).collect()
+    }
+
     /// Fails while dockerd or one of its containers runs, or a client can start it. Connecting to its socket would do just that.
     pub(super) fn check_stopped(&self) -> Result<()> {
         // dockerd holds this lock for as long as it runs.
@@ -119,8 +135,8 @@ impl<'a> DockerDisk<'a> {
         })
     }
 
-    /// Fails if the inventory may not show what Docker had when it stopped.
-    pub(super) fn check_inventory(&self) -> Result<()> {
+    /// Fails if the inventory may not show what Docker had when it stopped. Returns what cannot be checked.
+    pub(super) fn check_inventory(&self) -> Result<Option<String>> {
         let is_known = |id: &String| self.docker.containers.iter().any(|container| container.id == *id);
         let created = self.containers.iter().filter(|(id, stored)| !stored.managed && !is_known(id));
         let created = created.map(|(_, stored)| stored.name.trim_start_matches('/'));
@@ -129,15 +145,32 @@ impl<'a> DockerDisk<'a> {
         let removed = services.filter(|container| !self.containers.contains_key(&container.id)).map(container_name);
         if let Some(name) = created.chain(removed).next() {
             let cause = format!("docker has created or removed container {name} since the last preparation");
-            return Err(Error::conflict(format!("{cause}: {PREPARE_AGAIN}")));
+            return Err(self.outdated_error(&cause));
         }
         let swarm_files = WalkDir::new(self.docker.info.docker_root_dir.join("swarm")).into_iter().flatten();
         let written_at = swarm_files.filter_map(|entry| Some(entry.metadata().ok()?.mtime())).max().unwrap_or_default();
         if self.docker.is_in_swarm() && written_at > self.docker.taken_at.as_second() + SWARM_AGE_MAX_SECONDS {
             let cause = "docker's swarm has run for over an hour since the last preparation, and may have changed";
-            return Err(Error::conflict(format!("{cause}: {PREPARE_AGAIN}")));
+            return Err(self.outdated_error(cause));
         }
-        Ok(())
+        let Some(swarm) = &self.docker.swarm else { return Ok(None) };
+        let Some(changed) = find_changed_services(&self.docker.info.docker_root_dir, &swarm.services) else {
+            let taken_at = self.docker.taken_at.strftime("%F %T UTC");
+            return Ok(Some(format!(
+                "any change of a service since {taken_at}, because docker's Raft log cannot be read"
+            )));
+        };
+        if changed.is_empty() {
+            return Ok(None);
+        }
+        let cause = format!("docker's services have changed since the last preparation ({})", changed.join(", "));
+        Err(self.outdated_error(&cause))
+    }
+
+    fn outdated_error(&self, cause: &str) -> Error {
+        // dockerd needs the swarm's ports, and the data of the nodes that have switched.
+        let first = if self.docker.is_in_swarm() { "run `skep migrate docker --back` on every node, " } else { "" };
+        Error::conflict(format!("{cause}: {first}start dockerd, run `skep migrate docker`, and stop dockerd again"))
     }
 
     /// The directories of the named volumes with files that Docker has created since the inventory, by name.
@@ -149,20 +182,34 @@ impl<'a> DockerDisk<'a> {
         Ok(volumes.filter(|(path, _)| has_files(path)).map(|(path, name)| (name, path)).collect())
     }
 
-    /// Whether a container has ended by itself, rather than by `docker stop` or by dockerd's shutdown. No file says when that began,
-    /// but no container can have ended later than its stop timeout after it.
-    pub(super) fn has_ended_by_itself(&self, container: &Container, is_dockerd_stopped: bool) -> bool {
-        let Some(stored) = self.containers.get(&container.id) else { return false };
-        let earliest_signal = |other: &Container| {
-            let finished_at = self.containers.get(&other.id).filter(|it| !it.managed)?.state.finished_at.as_second();
-            let timeout = other.config.stop_timeout.unwrap_or(STOP_TIMEOUT_SECONDS);
-            (timeout >= 0).then(|| finished_at.saturating_sub(timeout).saturating_sub(STOP_SLACK_SECONDS))
+    /// The containers that dockerd's last shutdown has stopped, by ID, each with the time of its end. No file says when the shutdown
+    /// began, but no container can have ended later than its stop timeout after that.
+    pub(super) fn stopped_with_dockerd(&self) -> BTreeMap<String, Timestamp> {
+        let ends = self.containers.iter().filter(|(_, stored)| !stored.managed && !stored.has_been_manually_stopped);
+        let ends = Vec::from_iter(ends.map(|(id, stored)| (id.clone(), stored.state.finished_at)));
+        let earliest_signal = |(id, finished_at): &(String, Timestamp)| {
+            let timeout = self.docker.containers.iter().find(|it| it.id == *id).and_then(|it| it.config.stop_timeout);
+            let timeout = Some(timeout.unwrap_or(STOP_TIMEOUT_SECONDS)).filter(|seconds| *seconds >= 0)?;
+            Some(finished_at.as_second().saturating_sub(timeout).saturating_sub(STOP_SLACK_SECONDS))
         };
-        let shutdown_at = self.docker.containers.iter().filter_map(earliest_signal).max();
-        !stored.state.running
-            && !stored.has_been_manually_stopped
-            && !matches!(container.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
-            && (!is_dockerd_stopped || Some(stored.state.finished_at.as_second()) < shutdown_at)
+        let shutdown_at = ends.iter().filter_map(earliest_signal).max().unwrap_or_default();
+        ends.into_iter().filter(|(_, at)| at.as_second() >= shutdown_at && *at > self.docker.taken_at).collect()
+    }
+
+    /// Whether a container that has run was stopped from outside, rather than having ended by itself. `stopped_with_dockerd` has the
+    /// results of [`Self::stopped_with_dockerd`].
+    pub(super) fn is_interrupted(
+        &self,
+        container: &Container,
+        has_run: bool,
+        stopped_with_dockerd: &BTreeMap<String, Timestamp>,
+    ) -> bool {
+        let Some(stored) = self.containers.get(&container.id) else { return has_run };
+        let restarts = matches!(container.host_config.restart_policy.name.as_str(), "always" | "unless-stopped");
+        let was_stopped_earlier = container.state.finished_at.parse().ok() == Some(stored.state.finished_at);
+        has_run && (stored.state.running || stored.has_been_manually_stopped || restarts)
+            || (has_run || was_stopped_earlier)
+                && stopped_with_dockerd.get(&container.id) == Some(&stored.state.finished_at)
     }
 }
 

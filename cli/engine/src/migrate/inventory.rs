@@ -86,6 +86,10 @@ impl DockerInventory {
         !matches!(self.info.swarm.local_node_state.as_str(), "" | "inactive")
     }
 
+    pub(super) fn is_swarm_network(&self, name: &str) -> bool {
+        self.networks.iter().any(|network| network.name == name && network.scope == "swarm")
+    }
+
     pub(super) fn volume(&self, name: &str) -> Option<&Volume> {
         self.volumes.iter().find(|volume| volume.name == name)
     }
@@ -103,12 +107,27 @@ pub(super) struct DockerSwarmInventory {
 }
 
 impl DockerSwarmInventory {
+    fn tasks_of(&self, service: &Service) -> impl Iterator<Item = &Task> {
+        self.tasks.iter().filter(|task| task.service_id.as_ref() == Some(&service.id))
+    }
+
+    pub(super) fn has_running_task(&self, service: &Service) -> bool {
+        self.tasks_of(service).any(|task| task.status.state.as_deref() == Some("running"))
+    }
+
+    /// Whether a service's tasks have ended for good, as those of a migration do under the restart condition `none` or `on-failure`.
+    pub(super) fn has_ended(&self, service: &Service) -> bool {
+        let has_exited = |task: &Task| matches!(task.status.state.as_deref(), Some("complete" | "failed"));
+        self.tasks_of(service).any(has_exited) && !self.tasks_of(service).any(should_run)
+    }
+
     /// The host of the last container of each of a service's slots. A global service has a slot on each node that is up and wants a task.
     pub(super) fn task_hosts(&self, service: &Service) -> Vec<String> {
-        let tasks = Vec::from_iter(self.tasks.iter().filter(|task| task.service_id.as_ref() == Some(&service.id)));
+        let tasks = Vec::from_iter(self.tasks_of(service));
         let slot_of = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
-        let should_run = |task: &&Task| matches!(task.desired_state.as_deref(), Some("running" | "ready"));
-        let mut slots = BTreeMap::from_iter(tasks.iter().copied().filter(should_run).map(|task| (slot_of(task), None)));
+        let mut slots = BTreeMap::from_iter(
+            tasks.iter().copied().filter(|task| should_run(task)).map(|task| (slot_of(task), None)),
+        );
         for task in
             tasks.iter().filter(|it| it.status.container_status.as_ref().is_some_and(|it| !it.container_id.is_empty()))
         {
@@ -124,6 +143,10 @@ impl DockerSwarmInventory {
         }
         slots.into_values().flatten().map(|(_, host)| host.to_owned()).collect()
     }
+}
+
+fn should_run(task: &Task) -> bool {
+    matches!(task.desired_state.as_deref(), Some("running" | "ready"))
 }
 
 pub(super) fn is_down(node: &Node) -> bool {

@@ -183,7 +183,7 @@ impl LocalInventory {
             let (name, is_running) = (container_name(container), container.state.running);
             self.ran.extend(is_running.then(|| container.id.clone()));
             let has_run = is_running || !self.is_switch && saved.running_containers.contains(name);
-            if has_run && !is_one_off(container) && !disk.has_ended_by_itself(container, self.is_switch) {
+            if !is_one_off(container) && disk.is_interrupted(container, has_run, &saved.stopped_with_dockerd) {
                 self.interrupted.insert(name.to_owned());
             }
         }

@@ -1,10 +1,11 @@
 //! Lists what a host has that is no object of Docker's API, and does not move.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::client::Docker;
 use super::containers::{container_name, is_swarm_task};
+use super::disk::DockerDisk;
 use super::inventory::DockerInventory;
 use crate::docker::container::{Change, Container};
 use crate::error::chain_of;
@@ -17,12 +18,14 @@ const LISTED_FILES_MAX: usize = 5;
 
 impl Docker {
     /// A line for each container that has written files outside its mounts.
-    pub(super) async fn find_unmounted_files(&self, docker: &DockerInventory) -> Vec<String> {
+    pub(super) async fn find_unmounted_files(&self, docker: &DockerInventory, disk: &DockerDisk<'_>) -> Vec<String> {
         let mut lines = Vec::new();
         for container in docker.containers.iter().filter(|it| it.state.running || !is_swarm_task(it)) {
             let name = container_name(container);
             match self.get_json::<Option<Vec<Change>>>(&format!("/containers/{}/changes", container.id)).await {
-                Ok(changes) => lines.extend(describe_files(container, &changes.unwrap_or_default())),
+                Ok(changes) => {
+                    lines.extend(describe_files(container, &changes.unwrap_or_default(), &disk.blob_targets(container)))
+                }
                 Err(error) => {
                     lines.push(format!("any files of container {name} outside volumes ({})", chain_of(&error)))
                 }
@@ -32,13 +35,14 @@ impl Docker {
     }
 }
 
-fn describe_files(container: &Container, changes: &[Change]) -> Option<String> {
+fn describe_files(container: &Container, changes: &[Change], blob_targets: &[PathBuf]) -> Option<String> {
     let mut paths = Vec::from_iter(changes.iter().filter(|it| it.kind != DELETED).map(|it| Path::new(&it.path)));
     paths.sort();
     // A directory is listed before what has changed in it.
     let leaves =
         paths.iter().enumerate().filter(|(index, path)| !paths.get(index + 1).is_some_and(|it| it.starts_with(path)));
-    let mounts = || container.mounts.iter().map(|mount| mount.destination.as_str()).chain(TEMPORARY);
+    let mounts = || container.mounts.iter().map(|mount| mount.destination.as_str()).chain(TEMPORARY).map(Path::new);
+    let mounts = || mounts().chain(blob_targets.iter().map(PathBuf::as_path));
     let files = leaves.map(|(_, path)| path).filter(|path| !mounts().any(|mount| path.starts_with(mount)));
     let files = Vec::from_iter(files.map(|path| path.display().to_string()));
     let more = files.len().checked_sub(LISTED_FILES_MAX + 1).map(|count| format!(" and {} more", count + 1));

@@ -24,12 +24,15 @@ mod losses;
 mod networks;
 mod outcome;
 mod plan;
+mod raft_log;
 mod saved;
 mod services;
 mod swarm;
 #[cfg(test)]
 mod tests;
 mod volumes;
+
+use std::collections::BTreeMap;
 
 use skep_common::files::{self, FileLock};
 
@@ -77,11 +80,12 @@ impl Engine {
     ) -> Result<Migration> {
         let (lock, responses) = (self.lock_migration()?, docker.fetch_inventory().await?);
         let inventory = DockerInventory::read(&responses)?;
+        let disk = DockerDisk::read(&inventory)?;
         if !is_dry_run {
-            DockerDisk::read(&inventory)?.save_secrets(&self.secrets_directory())?;
+            disk.save_secrets(&self.secrets_directory())?;
             self.edit_saved(|saved| (saved.responses, saved.is_switched) = (Some(responses), false))?;
         }
-        let mut losses = docker.find_unmounted_files(&inventory).await;
+        let mut losses = docker.find_unmounted_files(&inventory, &disk).await;
         losses.extend(losses::find_host_losses(&inventory));
         Ok(Migration { plan: self.plan(inventory, options, false).await?, losses, _lock: lock })
     }
@@ -99,11 +103,14 @@ impl Engine {
         if saved.is_switched {
             return Ok(None);
         }
-        disk.check_inventory()?;
+        // dockerd does not start these again if the user has to prepare once more.
+        self.edit_saved(|saved| saved.stopped_with_dockerd.extend(disk.stopped_with_dockerd()))?;
+        let unchecked_changes = disk.check_inventory()?;
         if !is_dry_run {
             run_blocking(move || disk::remove_idle_links(&saved.inventory()?)).await?;
         }
-        let (new_volumes, losses) = (disk.new_volumes()?, losses::find_host_losses(&inventory));
+        let (new_volumes, mut losses) = (disk.new_volumes()?, losses::find_host_losses(&inventory));
+        losses.extend(unchecked_changes);
         let mut plan = self.plan(inventory, &MigrationOptions { start: true, ..options.clone() }, true).await?;
         plan.items.extend(new_volumes.into_iter().map(|(name, path)| {
             let reason = format!(
@@ -125,7 +132,7 @@ impl Engine {
         let mut warnings = self.await_workload(&migration.plan).await?;
         warnings.extend(losses::warn_if_docker_starts_at_boot());
         if options.only.is_empty() && migration.plan.check_complete().is_ok() {
-            self.edit_saved(|saved| saved.is_switched = true)?;
+            self.edit_saved(|saved| (saved.is_switched, saved.stopped_with_dockerd) = (true, BTreeMap::new()))?;
             files::remove_tree(&self.secrets_directory())?;
         }
         Ok(warnings)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::plan::{Item, Kind, MigrationWork, Plan};
+use super::plan::{Item, MigrationWork, Plan};
 use crate::blocking::run_blocking;
 use crate::docker::container::State;
 use crate::engine::Engine;
@@ -55,8 +55,7 @@ impl Engine {
                 failures.push(format!("container {name} has exited with {}: see `skep logs {name}`", state.exit_code));
             }
         }
-        let services =
-            plan.items.iter().filter(|item| item.kind == Kind::Service && item.fate != super::MigrationAction::Stays);
+        let services = plan.items.iter().filter(|item| item.is_awaited);
         let (names, deadline) = (Vec::from_iter(services.map(|item| item.name.as_str())), Instant::now() + LIMIT);
         let notes = loop {
             let (waits, problems) =
@@ -82,7 +81,10 @@ impl Engine {
         {
             let (name, own_tasks) = (service.name(), tasks.iter().filter(|it| it.service == service.name()));
             let current = own_tasks.clone().filter(|it| it.task.desired_state.as_deref() == Some("running"));
-            let running = current.clone().filter(|it| it.task.status.state.as_deref() == Some("running")).count();
+            let has_state = |task: &ListedTask, state| task.task.status.state.as_deref() == Some(state);
+            let running = current.clone().filter(|it| has_state(it, "running")).count();
+            let has_ended = own_tasks.clone().any(|it| has_state(it, "complete"))
+                && own_tasks.clone().all(|it| it.task.desired_state.as_deref() == Some("shutdown"));
             let replicas = service.spec.mode.replicated.as_ref().and_then(|mode| usize::try_from(mode.replicas?).ok());
             let waits_for_node = |it: &&ListedTask| {
                 it.task.reason() == Some("data-unavailable") && it.task.node_id.as_ref().is_some_and(|id| *id != own_id)
@@ -93,7 +95,7 @@ impl Engine {
                 ));
             }
             let is_expected = |it: &&ListedTask| it.task.desired_state.as_deref() != Some("shutdown");
-            if running < replicas.unwrap_or_else(|| own_tasks.clone().filter(is_expected).count()) {
+            if !has_ended && running < replicas.unwrap_or_else(|| own_tasks.clone().filter(is_expected).count()) {
                 let errors = own_tasks.filter_map(|it| Some((&it.task.updated_at, it.task.status.err.as_deref()?)));
                 let cause = errors.max().map_or("see `skep service ps`", |(_, error)| error);
                 problems.push(format!("service {name} is created, but lacks tasks: {cause}"));

@@ -179,6 +179,8 @@ pub struct Item {
     pub(super) needs_user: bool,
     /// Whether the work has to wait for the switch.
     pub(super) is_deferred: bool,
+    /// Whether it is a service that must have its tasks after the switch, because Docker's had some.
+    pub(super) is_awaited: bool,
 }
 
 /// The operation that migrates an object.
@@ -204,7 +206,9 @@ pub(super) enum MigrationWork {
     /// Leaves the swarm.
     Leave(AgentProgram),
     /// Stops a local container.
-    Stop,
+    Stop {
+        is_copy: bool,
+    },
     /// Returns a volume's files to this directory of Docker's.
     Return(String),
 }
@@ -321,6 +325,7 @@ impl Item {
             work: None,
             needs_user: false,
             is_deferred: false,
+            is_awaited: false,
         }
     }
 
@@ -370,7 +375,7 @@ pub(super) fn build_migration_plan(
             if containers.is_empty() { (Kind::Network, networks) } else { (Kind::Container, containers) };
         let name = format!("{} (earlier copies)", names.join(", "));
         let item = Item::to_create(kind, &name, MigrationWork::Discard(local.discarded.clone()));
-        planner.items.push(item.with_note("removed first, and copied anew"));
+        planner.items.push(item.with_note("these are removed first"));
     }
     if is_selected(Part::Images) {
         planner.items.extend(docker.images.iter().map(|image| planner.plan_image(image)).collect::<Vec<_>>());
@@ -552,8 +557,7 @@ impl Planner<'_> {
             let message = format!("its image {} is missing and will not be migrated", container.config.image);
             return Item::not_migrated(kind, name, message);
         }
-        let is_overlay =
-            |name: &&str| self.docker.networks.iter().any(|it| it.name == *name && networks::is_swarm_scoped(it));
+        let is_overlay = |name: &&str| self.docker.is_swarm_network(name);
         // A worker cannot see the overlay networks that a manager creates.
         let is_missing =
             |name: &&str| !self.will_have_network(name) && (self.docker.swarm.is_some() || !is_overlay(name));
@@ -567,9 +571,13 @@ impl Planner<'_> {
         let request = Box::new(containers::to_create_request(container, self.docker));
         let volumes = containers::mounted_volume_names(container).map(str::to_owned).collect();
         let creation = ContainerCreation { request, image, volumes, start };
-        let item = Item::to_create(kind, name, MigrationWork::Container(creation)).with_note(note);
-        let needs_swarm = containers::user_network_names(container).any(|name| is_overlay(&name));
-        if needs_swarm && self.defers_swarm() { item.deferred() } else { item }
+        let item = Item::to_create(kind, name, MigrationWork::Container(creation));
+        let Some(network) = containers::user_network_names(container).find(is_overlay) else {
+            return item.with_note(note);
+        };
+        let separator = if note.is_empty() { "" } else { "; " };
+        let item = item.with_note(format!("{note}{separator}it gets a new address on {network}"));
+        if self.defers_swarm() { item.deferred() } else { item }
     }
 
     /// Whether the swarm's objects wait for the switch, because Docker has the swarm's ports until then.

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_common::files::{self, Durability, FileLock};
@@ -28,6 +29,8 @@ pub(super) struct Saved {
     pub is_switched: bool,
     /// The names of the containers that any run has seen running.
     pub running_containers: BTreeSet<String>,
+    /// By ID, when the containers ended that dockerd's shutdown has stopped, until a switch is complete.
+    pub stopped_with_dockerd: BTreeMap<String, Timestamp>,
     /// By service name, the hosts on which any run has last seen its tasks, in the order of their slots.
     pub task_hosts: BTreeMap<String, Vec<String>>,
     /// The IDs of the copied images, by Docker's.

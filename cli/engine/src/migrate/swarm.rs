@@ -85,12 +85,12 @@ impl Planner<'_> {
             .find(|it| is_plain && *it != self.docker.info.name);
         let file = self.local.secrets_directory.join(&secret.id);
         let file = file.display();
-        let reason = match host {
-            Some(host) => format!(
-                "only tasks on other nodes have it: prepare {host}, run scp {host}:{file} {file}, then run this again"
-            ),
-            None => format!("docker does not reveal its content: write that to {file}, then run this again"),
-        };
+        let remedy = host
+            .map(|host| format!("run scp {host}:{file} {file} after {host} is prepared and before it switches, or "));
+        let reason = format!(
+            "docker does not reveal its content on this node: {}write the content to {file}. Then run this again",
+            remedy.unwrap_or_default()
+        );
         Item { needs_user: !users.is_empty(), ..Item::not_needed(kind, name, &reason) }
     }
 
@@ -143,6 +143,9 @@ impl Planner<'_> {
         if service.spec.mode.is_job() {
             return Item::not_needed(kind, name, &job_rerun_hint(name, &service.spec));
         }
+        if self.has_ended(service) && service.spec.mode.replicated.is_none() {
+            return Item::not_needed(kind, name, "its tasks have ended, and would run again: deploy it if they should");
+        }
         let image = service.spec.task_template.container_spec.as_ref().and_then(|it| it.image.as_ref()?.parse().ok());
         let obstacle = self.find_volume_obstacle(named_volumes(&service.spec).map(|mount| mount.source.as_str()));
         if let Some(reason) = obstacle.or_else(|| self.image_mismatch_reason(&image?)) {
@@ -154,7 +157,12 @@ impl Planner<'_> {
             Some(local) => self.find_unfinished_step(service, local).map_or(Ok(Item::already_present(kind, name)), Err),
             None => self.plan_new_service(service),
         };
-        planned.unwrap_or_else(|reason| Item::not_migrated(kind, name, reason))
+        let is_awaited = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.has_running_task(service));
+        planned.map_or_else(|reason| Item::not_migrated(kind, name, reason), |item| Item { is_awaited, ..item })
+    }
+
+    fn has_ended(&self, service: &Service) -> bool {
+        self.docker.swarm.as_ref().is_some_and(|swarm| swarm.has_ended(service))
     }
 
     fn plan_new_service(&self, service: &Service) -> Result<Item, String> {
@@ -165,6 +173,7 @@ impl Planner<'_> {
         let in_use = local_volumes.iter().filter(|_| self.options.start).find_map(|it| self.volume_in_use_reason(it));
         self.find_missing_dependency(&spec).or(in_use).map_or(Ok(()), Err)?;
         let (mut notes, mut homes) = (Vec::new(), Vec::new());
+        notes.extend(self.has_ended(service).then(|| "its tasks have ended, so it gets no replicas".to_owned()));
         if !self.defers_swarm() {
             notes.extend(self.plan_replica_count(service, &mut spec)?);
             homes = self.find_homes(service, &mut spec)?;
@@ -289,6 +298,9 @@ impl Planner<'_> {
 
     /// The service's replica count or, if the user has scaled it down since the migration began, its previous one.
     fn desired_replicas(&self, service: &Service) -> u64 {
+        if self.has_ended(service) {
+            return 0;
+        }
         let has_run = !self.is_switch && self.local.task_hosts.contains_key(service.name());
         let (current, previous) = (replicas(&service.spec), service.previous_spec.as_ref().and_then(replicas));
         current.filter(|count| *count > 0).or(previous.filter(|_| has_run)).or(current).unwrap_or(1)
