@@ -113,7 +113,7 @@ impl ReleaseDriver {
                     existing_monitor.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
                 errors.extend(self.advance(release, &mut monitor).await.err());
                 self.monitors.insert(release.id.clone(), monitor);
-            } else if history::is_stack_removed(&view, release) {
+            } else if history::is_stack_removed(&view, release) && !history::awaits_first_success(release) {
                 let due_ns = removals.get(&release.id).copied().unwrap_or(self.now_ns() + REMOVAL_DELAY_NS);
                 if due_ns <= self.now_ns() {
                     errors.extend(self.remove_history(release).await.err());

@@ -54,22 +54,23 @@ pub(super) fn name_patterns<'a>(service: &'a Service, spec: &'a TaskSpec) -> imp
 /// that a service's volume has probably replaced.
 pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String, String> {
     let (data, mut names) = (DataMap::new(view, inventory), BTreeMap::new());
-    for service in pending_specs(view).map(|spec| Service { spec, ..Service::default() }) {
-        let reason = || format!("a release gives it to service {}", service.name());
-        names.extend(name_patterns(&service, &service.spec.task).map(|pattern| (pattern, reason())));
-    }
-    for service in view.services().values().filter(|service| !service.pending_delete) {
+    let pending = Vec::from_iter(pending_specs(view).map(|spec| Service { spec, ..Service::default() }));
+    let existing = view.services().values().map(AsRef::as_ref).filter(|service: &&Service| !service.pending_delete);
+    for service in pending.iter().chain(existing) {
         let slots = service.spec.task.data_mounts().take(1).flat_map(|_| data.slots_of(service).into_iter().chain([1]));
         for slot in slots.unique() {
             for name in service.sample_task(slot).writable_volume_names(None) {
-                let reason = || format!("service {} has replaced it by {name}, and may need its data", service.name());
-                names.extend(
-                    data.older_predecessors(service, slot, &name).map(|old_name| (old_name.to_owned(), reason())),
-                );
+                let old_names =
+                    data.older_predecessors(service, slot, &name).filter(|it| !names.contains_key(*it)).collect_vec();
+                let reason = || format!("it may have the data from before volume {name} of service {}", service.name());
+                names.extend(old_names.into_iter().map(|old_name| (old_name.to_owned(), reason())));
             }
         }
+        let reason = || match service.id.is_empty() {
+            true => format!("a release gives it to service {}", service.name()),
+            false => format!("service {} mounts it", service.name()),
+        };
         for spec in std::iter::once(&service.spec).chain(&service.previous_spec) {
-            let reason = || format!("service {} mounts it", service.name());
             names.extend(name_patterns(service, &spec.task).map(|pattern| (pattern, reason())));
         }
     }

@@ -1,5 +1,7 @@
 //! The rule for starting empty: a task that starts away from data that it probably means says so.
 
+use itertools::Itertools;
+
 use super::locations::{DataMap, Location};
 use crate::data_guard::use_command;
 use crate::model::{Node, Service, Task};
@@ -106,11 +108,15 @@ impl<'a> DataMap<'a> {
     }
 
     fn renamed_volume_warning(&self, service: &Service, task: &Task, name: &str) -> Option<String> {
-        let (old_name, node_id) = self.predecessors(service, task.slot, name).next()?;
+        const LISTED_MAX: usize = 4;
+        let mut candidates = self.predecessors(service, task.slot, name).unique_by(|(old_name, _)| *old_name);
+        let (old_name, node_id) = candidates.next()?;
+        let others = candidates.take(LISTED_MAX).map(|(other_name, _)| other_name).join(", ");
+        let (meant, place) = (if others.is_empty() { old_name } else { "NAME" }, self.view.node_name(node_id));
+        let others = if others.is_empty() { others } else { format!(", as do {others}") };
         Some(format!(
-            "volume {name} starts empty, while the unused volume {old_name} on {} has data; to keep that data, mount {old_name} \
-             instead, with `name: {old_name}` in a stack file",
-            self.view.node_name(node_id)
+            "volume {name} starts empty, while the unused volume {old_name} on {place} has data{others}; to keep that data, mount \
+             {meant} instead, with `name: {meant}` in a stack file"
         ))
     }
 

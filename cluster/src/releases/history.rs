@@ -139,3 +139,8 @@ pub(crate) fn is_stack_removed(view: &View, latest_release: &Release) -> bool {
         && !view.networks().values().any(|network| is_live_in_stack(network.pending_delete, &network.spec.annotations))
         && !view.services().values().any(|service| is_live_in_stack(service.pending_delete, &service.spec.annotations))
 }
+
+/// Whether a stack's first release has undone itself. Nobody has removed the stack then, and its plan still protects volumes.
+pub(crate) fn awaits_first_success(latest_release: &Release) -> bool {
+    latest_release.state() == ReleaseState::RolledBack && latest_release.previous_good == 0
+}

@@ -140,7 +140,15 @@ fn prune_keeps_the_volume_of_a_renamed_stack_but_not_that_of_a_preview() {
     }
     skep(node, "service update --force store_db").ok();
     wait_output(node, "volume prune -af", "preview_data");
-    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept: service store_db has replaced it"]);
+    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept: it may have the data from before"]);
+
+    skep(node, "stack rm --detach=false store").ok();
+    let broken = stack_with(&["db"]).replace("sleep 1000", "'false'");
+    let failed = deploy(node, "--atomic --timeout 3s", "market", &broken);
+    failed.fails_saying(1, &["has data, as do st", "`name: NAME`"]);
+    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept", "volume store_data was kept"]);
+    skep(node, "stack rm --detach=false market").ok();
+    wait_output(node, "volume prune -af", "shop_data");
 }
 
 #[test]
