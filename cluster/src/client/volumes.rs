@@ -16,7 +16,7 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::proto::volume_control_client::VolumeControlClient;
-use crate::proto::{CheckVolumesRequest, ServiceSpec};
+use crate::proto::{AssignVolumesRequest, CheckVolumesRequest, ServiceSpec};
 
 macro_rules! calls {
     ($client:ident: $($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident;)*) => {
@@ -89,6 +89,17 @@ impl Client {
         let mut client = VolumeControlClient::new(self.channel.clone());
         let response = client.check_volumes(CheckVolumesRequest { specs, removed, services }).await;
         Ok(unwrap_response(response, "a manager")?.warnings)
+    }
+
+    /// Gives the replicas of a service, which need not exist yet, the `volumes` on `nodes`, in the order of their numbers. A replica that
+    /// has a volume already keeps it.
+    ///
+    /// # Errors
+    /// The leader is unreachable, or a node does not exist.
+    pub async fn assign_volumes(&self, service: String, volumes: Vec<String>, nodes: Vec<String>) -> Result<(), Error> {
+        let mut client = VolumeControlClient::new(self.channel.clone());
+        unwrap_response(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await, "a manager")
+            .map(drop)
     }
 
     /// Calls [`Executor::maintain`](crate::executor::Executor::maintain) on a node.

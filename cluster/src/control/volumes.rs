@@ -14,7 +14,10 @@ use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::model::{Node, NodeState, Service, ServiceSpec};
 use crate::proto::volume_control_server::VolumeControl;
-use crate::proto::{AcceptLossRequest, AcceptLossResponse, CheckVolumesRequest, CheckVolumesResponse};
+use crate::proto::{
+    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, AssignVolumesResponse, CheckVolumesRequest,
+    CheckVolumesResponse,
+};
 use crate::scheduler::preview;
 use crate::store::{VOLUMES_SINCE, View, create, require_min_schema_level, update};
 use crate::volumes::requests::plan_operations;
@@ -45,6 +48,7 @@ delegate_unary! {
     remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
     list_backups(BackupTargetRequest) -> ListBackupsResponse;
     check_volumes(CheckVolumesRequest) -> CheckVolumesResponse;
+    assign_volumes(AssignVolumesRequest) -> AssignVolumesResponse;
     use_existing(AcceptLossRequest) -> AcceptLossResponse;
 }
 
@@ -65,6 +69,15 @@ impl ControlService {
         let view = self.store.view();
         let warnings = self.env.run_blocking(move || preview(&with_current_copies(&view), &inventory, request, now_ns));
         Ok(CheckVolumesResponse { warnings: warnings.await.map_err(|_| Status::internal("cannot check the volumes"))? })
+    }
+
+    async fn assign_volumes(&self, request: AssignVolumesRequest) -> Result<AssignVolumesResponse, Error> {
+        let assigned = self.decide_and_commit(|view| {
+            let nodes =
+                request.nodes.iter().map(|name| resolve_current_node(view, name)).collect::<Result<Vec<_>, _>>()?;
+            Ok((existing::assign(view, &request.service, &request.volumes, &nodes), ()))
+        });
+        assigned.await.map(|()| AssignVolumesResponse {})
     }
 
     async fn use_existing(&self, request: AcceptLossRequest) -> Result<AcceptLossResponse, Error> {

@@ -1,4 +1,4 @@
-//! `volume use-existing`: makes the files that one node has the data that services use.
+//! Makes the files that a node has the data that services use: for `volume use-existing`, and for a migration.
 
 use itertools::Itertools;
 
@@ -9,7 +9,28 @@ use crate::error::Error;
 use crate::inventory::{DataMap, Inventory};
 use crate::model::{Node, Service};
 use crate::proto::{AcceptLossRequest, DataProblem, ObjectKind, StoreAction};
-use crate::store::{RECORDS_SINCE, View, remove, require_min_schema_level};
+use crate::store::{RECORDS_SINCE, View, remove, require_min_schema_level, update};
+
+/// Gives each replica of a service the volumes on its node, unless it has a copy already, and pins it there if the service exists. Copies
+/// on other nodes stay as they are, so `status` reports those that nothing uses.
+pub(crate) fn assign(view: &View, name: &str, volumes: &[String], nodes: &[Option<&Node>]) -> Vec<StoreAction> {
+    let (mut edits, service) =
+        (CopyEdits::new(view), view.existing_service(name).filter(|it| it.has_volume_affinity()));
+    let mut pinned = service.cloned();
+    for (slot, node) in (1..).zip(nodes).filter_map(|(slot, node)| Some((slot, (*node)?))) {
+        let (slot_name, mut is_at_home) = (format!("{name}.{slot}"), true);
+        for volume in volumes {
+            match view.copies_of_volume(volume).find(|copy| copy.slots.contains(&slot_name)) {
+                Some(copy) => is_at_home &= node.id == copy.node_id.as_str(),
+                None => edits.on_node(volume, node).slots.push(slot_name.clone()),
+            }
+        }
+        if let Some(pinned) = pinned.as_mut().filter(|_| is_at_home) {
+            pinned.volume_nodes.entry(slot).or_insert_with(|| node.id.to_string());
+        }
+    }
+    edits.into_actions().chain(pinned.filter(|pinned| Some(pinned) != service).map(update)).collect()
+}
 
 /// Gives the volume on `node` to one waiting replica of each service that mounts it. Once no replica waits, the unused copies on other
 /// nodes count as superseded. No file is deleted. Also returns notes for the user.

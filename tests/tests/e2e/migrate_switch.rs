@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_tests::database::Database;
 use skep_tests::dockerd::Dockerd;
-use skep_tests::volumes::{names, write_random};
+use skep_tests::volumes::{names, wait_names, write_random};
 use skep_tests::{Finished, Lab, Node, manual, swarm, wait_until};
 
 use crate::backup_origins::{read, write};
@@ -250,7 +250,7 @@ fn full_disk_fails_each_phase_and_leaves_the_data_where_it_was() {
     assert_eq!(fs::read_dir(&original).unwrap().count(), 2);
 }
 
-/// Docker's swarm of three: the database on node3, an older volume of its name on node2, a global service, and a secret.
+/// Docker's swarm of three: the database on node3, a global service, a secret, and a service that has ended.
 fn furnish_swarm(hosts: &[Host<'_>; 3], database: &Database) {
     let [one, two, three] = hosts;
     one.docker(&format!("swarm init --advertise-addr {}", one.node.address));
@@ -261,7 +261,6 @@ fn furnish_swarm(hosts: &[Host<'_>; 3], database: &Database) {
             one.node.address
         ));
     }
-    two.docker("run --rm -v data:/data busybox touch /data/earlier-task");
     one.docker("node update --label-add disk=fast node3");
     one.docker("network create -d overlay --attachable back");
     one.docker("config create page /etc/debian_version");
@@ -349,7 +348,8 @@ fn service_is_not_created_before_its_node_has_a_copy_and_waits_for_that_node_to_
     one.docker("secret create key /etc/debian_version");
     one.docker("run --rm -v data:/data busybox touch /data/earlier-task");
     one.docker("node update --availability pause node1");
-    one.docker(&format!("service create -q --name db --secret key --mount src=data,dst=/data {SLEEPER}"));
+    let mounts = "--mount src=data,dst=/data --mount src=log,dst=/log";
+    one.docker(&format!("service create -q --name db --secret key {mounts} {SLEEPER}"));
     one.docker("node update --availability active node1");
     let file = one.node.root.join("migration/secrets").join(one.docker("secret ls -q"));
     let prepared = one.migrate("--force");
@@ -376,7 +376,47 @@ fn service_is_not_created_before_its_node_has_a_copy_and_waits_for_that_node_to_
     two.migrate("--switch").ok();
     swarm::wait_running(one.node, "db", 1);
     assert_eq!(skep(two.node, &format!("exec {} cat /data/row", swarm::container_of(two.node, "db"))).ok(), "last");
-    wait_output(one.node, "status", "No problems.");
+    wait_output(one.node, "status", "db uses volume data on node2, and the one on node1 has other data");
+
+    skep(one.node, "volume rm data").ok();
+    skep(one.node, "volume move data --to node1").ok();
+    wait_names(two.node, &[]);
+    let refused = two.migrate("--back");
+    assert!(refused.code == 1 && refused.stdout.contains("skep volume move data --to node2"), "{refused}");
+    let refused = one.migrate("--back");
+    assert!(refused.code == 1 && refused.stdout.contains("volume log: docker has it on another node"), "{refused}");
+}
+
+#[test]
+fn replicas_that_share_a_volume_return_to_the_nodes_on_which_docker_ran_them() {
+    let lab = Lab::new(2).unwrap();
+    let hosts = [1, 2].map(|number| Host::new(&lab, number));
+    let [one, two] = &hosts;
+    one.docker(&format!("swarm init --advertise-addr {}", one.node.address));
+    two.docker(&format!("swarm join --token {} {}:2377", one.docker("swarm join-token -q worker"), one.node.address));
+    one.docker(&format!("service create -d --name web --replicas 2 --init --mount src=uploads,dst=/uploads {SLEEPER}"));
+    one.wait_docker("service ls", "2/2");
+    // The first replica's node is where a follower would go by itself.
+    let first = one.docker("service ps --filter name=web.1 --format {{.Node}} web");
+    let other = if first == "node1" { "node2" } else { "node1" };
+    one.docker(&format!("node update --availability pause {first}"));
+    one.docker(&format!("service create -d --name worker --mount src=uploads,dst=/uploads {SLEEPER}"));
+    one.wait_docker("service ls", "1/1");
+    one.docker(&format!("node update --availability active {first}"));
+    for host in &hosts {
+        fs::write(host.docker_volume("uploads").join("file"), &host.node.name).unwrap();
+    }
+    let prepared = [two, one].map(|host| host.migrate("--force").ok()).concat();
+    assert!(
+        prepared.contains(&format!("node.hostname=={other} worker")) && !prepared.contains("docker-init"),
+        "{prepared}"
+    );
+    hosts.iter().for_each(Host::stop);
+    swarm::form(&lab, 1);
+    [two, one].iter().for_each(|host| drop(host.migrate("--switch").ok()));
+    assert_eq!(swarm::wait_running(one.node, "worker", 1)[0].node, other);
+    assert_eq!(skep(one.node, "service ps --filter name=web.1 --format {{.Node}} web").ok(), first);
+    skep(one.node, "status").ok();
 }
 
 /// Only in `make test-all`.
@@ -389,6 +429,7 @@ mod extended {
         let lab = Lab::new(3).unwrap().patient();
         let (database, hosts) = (Database::postgres(&lab).unwrap(), [1, 2, 3].map(|number| Host::new(&lab, number)));
         furnish_swarm(&hosts, &database);
+        hosts[1].docker("run --rm -v data:/data busybox touch /data/earlier-task");
         for (order, is_last) in orders.into_iter().zip([false, true]) {
             hosts.iter().rev().for_each(|host| drop(host.migrate("--force").ok()));
             hosts.iter().for_each(Host::stop);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skep_runtime::StopOptions;
+use tokio::time::{Instant, sleep};
 
 use super::containers::{
     container_name, is_swarm_task, mounted_volume_names, sort_by_dependencies, user_network_names,
@@ -18,9 +19,11 @@ use crate::docker::create::{RestartPolicy, UpdateRequest};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::swarm::AgentProgram;
+use crate::volumes::SOURCE_LABEL;
 
 /// Other managers may have left already, so that there is no leader to ask.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Engine {
     /// Blocks.
@@ -76,9 +79,23 @@ impl Engine {
                 None => continue,
             });
         }
-        let new_volumes = local_volumes.iter().filter(|local| docker.volume(&local.name).is_none());
-        let reason = "docker has no such volume: if it needs one, use skep volume export";
-        items.extend(new_volumes.map(|local| Item::not_needed(Kind::Volume, &local.name, reason)));
+        for local in local_volumes.iter().filter(|local| docker.volume(&local.name).is_none()) {
+            let name = &local.name;
+            let is_copy =
+                local.labels.get(SOURCE_LABEL).is_some_and(|source| source.ends_with(&format!("/{name}/_data")));
+            items.push(match is_copy && !self.volume_pair(name, "")?.record_file().exists() {
+                true => Item::not_migrated(
+                    Kind::Volume,
+                    name,
+                    format!("docker has it on another node: run skep volume move {name} --to NODE first, or remove it"),
+                ),
+                false => Item::not_needed(
+                    Kind::Volume,
+                    name,
+                    "docker has no such volume: if it needs one, use skep volume export",
+                ),
+            });
+        }
         Ok(Plan { items })
     }
 
@@ -91,7 +108,16 @@ impl Engine {
             Err(error) if error.kind() == ErrorKind::NotAManager => None,
             Err(error) => Some(format!("this manager has saved no snapshot of the swarm: {}", chain_of(&error))),
         };
-        self.swarm_leave(true, agent).await?;
+        // The agent may still be leaving for a run that was killed, and then refuses.
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while let Err(error) = self.swarm_leave(true, agent).await {
+            if error.kind() == ErrorKind::NotInSwarm {
+                break;
+            } else if Instant::now() > deadline {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
         Ok(Vec::from_iter(note))
     }
 

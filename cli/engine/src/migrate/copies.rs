@@ -67,18 +67,12 @@ impl Survey {
                 Err(error) if error.io_error().is_some_and(|it| it.kind() == std::io::ErrorKind::NotFound) => continue,
                 found => found.map_err(|error| Error::file("read", directory)(error.into()))?,
             };
-            let owner = [status.ino(), status.mode().into(), status.uid().into(), status.gid().into()];
-            hasher.update(owner.map(u64::to_le_bytes).as_flattened());
-            // A rename of the tree, or a container's start, changes the root's times.
+            hasher.update([status.mode(), status.uid(), status.gid()].map(u32::to_le_bytes).as_flattened());
+            // A rename of the tree changes the root's times, and a new container may replace an empty root.
             if entry.depth() > 0 {
-                let state = [
-                    status.len().cast_signed(),
-                    status.mtime(),
-                    status.mtime_nsec(),
-                    status.ctime(),
-                    status.ctime_nsec(),
-                ];
-                hasher.update(entry.file_name().as_bytes()).update(state.map(i64::to_le_bytes).as_flattened());
+                let times = [status.mtime(), status.mtime_nsec(), status.ctime(), status.ctime_nsec()];
+                hasher.update(entry.file_name().as_bytes()).update(times.map(i64::to_le_bytes).as_flattened());
+                hasher.update([status.ino(), status.len()].map(u64::to_le_bytes).as_flattened());
             }
             survey.changed_at = survey.changed_at.max(status.mtime());
             if status.is_file() {

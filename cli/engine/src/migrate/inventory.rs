@@ -1,6 +1,6 @@
 //! Docker's objects as its API reports them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use jiff::Timestamp;
@@ -113,6 +113,13 @@ impl DockerSwarmInventory {
 
     pub(super) fn has_running_task(&self, service: &Service) -> bool {
         self.tasks_of(service).any(|task| task.status.state.as_deref() == Some("running"))
+    }
+
+    /// Whether a service's replicas are not numbered from 1 without a gap, as after Docker has scaled it down.
+    pub(super) fn has_slot_gap(&self, service: &Service) -> bool {
+        let slots =
+            BTreeSet::from_iter(self.tasks_of(service).filter(|task| should_run(task)).filter_map(|task| task.slot));
+        slots.into_iter().zip(1..).any(|(slot, expected)| slot != expected)
     }
 
     /// Whether a service's tasks have ended for good, as those of a migration do under the restart condition `none` or `on-failure`.

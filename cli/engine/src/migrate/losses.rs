@@ -10,8 +10,9 @@ use super::inventory::DockerInventory;
 use crate::docker::container::{Change, Container};
 use crate::error::chain_of;
 
-/// Directories whose files no program needs after a restart.
-const TEMPORARY: [&str; 6] = ["/dev", "/run", "/tmp", "/var/cache", "/var/run", "/var/tmp"];
+/// Directories whose files no program needs after a restart, and the mount point for `--init`.
+const TEMPORARY: [&str; 8] =
+    ["/sbin/docker-init", "/usr/sbin/docker-init", "/dev", "/run", "/tmp", "/var/cache", "/var/run", "/var/tmp"];
 /// The kind of a [`Change`] that is a removal.
 const DELETED: u8 = 2;
 const LISTED_FILES_MAX: usize = 5;

@@ -236,10 +236,20 @@ pub(super) struct ServiceCreation {
     pub(super) spec: ServiceSpec,
     /// This node's volumes that must have Docker's data first.
     pub(super) local_volumes: Vec<String>,
-    /// Volumes, each with a host whose copy a replica gets.
-    pub(super) homes: Vec<(String, String)>,
+    pub(super) homes: Homes,
+    /// Whether an earlier run has created it, and may have been killed before it assigned the volumes.
+    pub(super) exists: bool,
     /// Whether one copy of the image serves all nodes.
     pub(super) may_use_copy: bool,
+}
+
+/// Where the replicas of a service have their data.
+#[derive(Debug, Default)]
+pub(super) struct Homes {
+    /// Those whose names are no templates.
+    pub(super) volumes: Vec<String>,
+    /// By replica; empty if the service gets no volume affinity.
+    pub(super) hosts: Vec<String>,
 }
 
 /// A container to create.

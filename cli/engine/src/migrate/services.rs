@@ -1,56 +1,44 @@
 //! Creates a migrated service so that it uses the copied image and finds the copied data.
 
-use std::time::Duration;
-
 use skep_image::{PullOptions, Reference};
 
 use super::inventory::copy_name;
-use super::plan::ServiceCreation;
+use super::plan::{Homes, ServiceCreation};
 use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::docker::service::ServiceSpec;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::services::image::Pinning;
-use crate::services::tasks::ListTasks;
 use crate::volumes::SOURCE_LABEL;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often to look for a new service's tasks.
-const POLLS_MAX: usize = 200;
 
 impl Engine {
     pub(super) async fn migrate_service(&self, creation: &ServiceCreation) -> Result<Vec<String>> {
         let (engine, volumes) = (self.clone(), creation.local_volumes.clone());
         run_blocking(move || engine.require_current_volumes(&volumes)).await?;
         let (swarm, mut spec) = (self.swarm().await?, creation.spec.clone());
+        let Homes { volumes, hosts } = &creation.homes;
+        let assign_volumes = async || {
+            let name = creation.spec.name.clone().unwrap_or_default();
+            if hosts.is_empty() {
+                Ok(())
+            } else {
+                swarm.client().assign_volumes(name, volumes.clone(), hosts.clone()).await
+            }
+        };
         let mut warnings = Vec::new();
-        if creation.may_use_copy {
-            warnings.extend(self.pin_to_copy(&swarm, &mut spec).await?);
-        }
-        let as_named = Pinning { as_named: true, ..Pinning::default() };
-        let service = swarm.create_service(&spec, &PullOptions::default(), as_named).await?;
-        if creation.homes.is_empty() {
-            return Ok(warnings.into_iter().chain(service.warnings.unwrap_or_default()).collect());
-        }
-        // Other nodes may have volumes of the same name from Docker's earlier tasks. The choice goes to a task that waits.
-        let request = ListTasks { service_ids: vec![service.id], ..ListTasks::default() };
-        for _ in 0..POLLS_MAX {
-            let tasks = swarm.list_tasks(&request).await?;
-            if !tasks.is_empty() && tasks.iter().all(|it| it.task.status.state.as_deref() != Some("new")) {
-                break;
+        if !creation.exists {
+            if creation.may_use_copy {
+                warnings.extend(self.pin_to_copy(&swarm, &mut spec).await?);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // With this, no task starts on another copy. It still waits if Docker's earlier tasks have left copies on other nodes.
+            assign_volumes().await?;
+            let as_named = Pinning { as_named: true, ..Pinning::default() };
+            let service = swarm.create_service(&spec, &PullOptions::default(), as_named).await?;
+            // Those about volumes predict that wait, which the second call ends.
+            warnings.extend(service.warnings.filter(|_| hosts.is_empty()).unwrap_or_default());
         }
-        for (volume, host) in &creation.homes {
-            match swarm.use_existing_volume(volume, host).await {
-                // The first note only repeats the choice.
-                Ok(notes) => warnings.extend(notes.into_iter().skip(1).map(|note| format!("volume {volume}: {note}"))),
-                Err(error) => {
-                    return Err(error.because(format!("it is created, but may not use volume {volume} on {host}")));
-                }
-            }
-        }
+        assign_volumes().await?;
         Ok(warnings)
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::inventory::{DockerSwarmInventory, is_down};
 use super::local::LocalSwarmInventory;
 use super::networks;
-use super::plan::{Item, Kind, MigrationAction, MigrationWork, Planner, ServiceCreation, removal_hint};
+use super::plan::{Homes, Item, Kind, MigrationAction, MigrationWork, Planner, ServiceCreation, removal_hint};
 use crate::blobs::BlobKind;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::mount::Mount;
@@ -154,8 +154,11 @@ impl Planner<'_> {
         let local_service =
             self.local.swarm.iter().flat_map(|swarm| &swarm.services).find(|local| local.name() == name);
         let planned = match local_service {
-            Some(local) => self.find_unfinished_step(service, local).map_or(Ok(Item::already_present(kind, name)), Err),
-            None => self.plan_new_service(service),
+            Some(local) => self.find_unfinished_step(service, local).map_or(Ok(()), Err).map(|()| {
+                let repeated = self.is_switch.then(|| self.plan_service_creation(service, true).ok());
+                repeated.flatten().unwrap_or_else(|| Item::already_present(kind, name))
+            }),
+            None => self.plan_service_creation(service, false),
         };
         let is_awaited = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.has_running_task(service));
         planned.map_or_else(|reason| Item::not_migrated(kind, name, reason), |item| Item { is_awaited, ..item })
@@ -165,25 +168,35 @@ impl Planner<'_> {
         self.docker.swarm.as_ref().is_some_and(|swarm| swarm.has_ended(service))
     }
 
-    fn plan_new_service(&self, service: &Service) -> Result<Item, String> {
+    fn plan_service_creation(&self, service: &Service, exists: bool) -> Result<Item, String> {
+        if named_volumes(&service.spec).any(|mount| mount.source.contains(".Task.Slot"))
+            && self.docker.swarm.as_ref().is_some_and(|swarm| swarm.has_slot_gap(service))
+        {
+            let reason = "its replicas' numbers have a gap, and skep's have none, so a replica would get another's volume: scale it up in \
+                          docker until the gap is closed";
+            return Err(reason.to_owned());
+        }
         let mut spec = self.portable_spec(service, &self.docker.networks);
         // Volumes that this Docker host lacks are on other nodes, or are created for each task.
         let names = named_volumes(&spec).map(|mount| mount.source.clone());
         let local_volumes = Vec::from_iter(names.filter(|name| self.docker.volume(name).is_some()));
         let in_use = local_volumes.iter().filter(|_| self.options.start).find_map(|it| self.volume_in_use_reason(it));
         self.find_missing_dependency(&spec).or(in_use).map_or(Ok(()), Err)?;
-        let (mut notes, mut homes) = (Vec::new(), Vec::new());
+        let (mut notes, mut homes) = (Vec::new(), Homes::default());
         notes.extend(self.has_ended(service).then(|| "its tasks have ended, so it gets no replicas".to_owned()));
         if !self.defers_swarm() {
             notes.extend(self.plan_replica_count(service, &mut spec)?);
             homes = self.find_homes(service, &mut spec)?;
         }
-        notes.extend(homes.iter().map(|(volume, host)| format!("it gets volume affinity for {volume} on {host}")));
+        notes.extend(
+            (!homes.hosts.is_empty()).then(|| format!("it gets volume affinity for {}", homes.hosts.join(", "))),
+        );
+        notes.extend(self.warn_of_rescheduling(service));
         services::check(&spec).map_err(|error| chain_of(&error))?;
         let nodes = self.docker.swarm.iter().flat_map(|swarm| &swarm.nodes);
         let may_use_copy = BTreeSet::from_iter(nodes.map(|node| &node.description.platform.architecture)).len() <= 1;
         let local_volumes = if self.options.start { local_volumes } else { Vec::new() };
-        let creation = ServiceCreation { spec, local_volumes, homes, may_use_copy };
+        let creation = ServiceCreation { spec, local_volumes, homes, exists, may_use_copy };
         Ok(Item::to_create(Kind::Service, service.name(), MigrationWork::Service(Box::new(creation)))
             .with_note(notes.join("; ")))
     }
@@ -193,11 +206,10 @@ impl Planner<'_> {
     ///
     /// # Errors
     /// A node on which Docker has run a task has no copy, so a task could start empty.
-    fn find_homes(&self, service: &Service, spec: &mut ServiceSpec) -> Result<Vec<(String, String)>, String> {
-        let (Some(docker), Some(swarm)) = (&self.docker.swarm, &self.local.swarm) else { return Ok(Vec::new()) };
-        let hosts_of =
-            |service: &Service| BTreeSet::from_iter(self.local.task_hosts.get(service.name()).into_iter().flatten());
-        let (hosts, mut homes) = (hosts_of(service), Vec::new());
+    fn find_homes(&self, service: &Service, spec: &mut ServiceSpec) -> Result<Homes, String> {
+        let (Some(docker), Some(swarm)) = (&self.docker.swarm, &self.local.swarm) else { return Ok(Homes::default()) };
+        let (hosts, mut homes) =
+            (self.local.task_hosts.get(service.name()).cloned().unwrap_or_default(), Homes::default());
         let has_other_nodes = docker.nodes.len() > 1 || swarm.nodes.len() > 1;
         for Mount { source: name, .. } in
             named_volumes(&service.spec).filter(|it| has_other_nodes && is_on_one_node(it))
@@ -206,11 +218,11 @@ impl Planner<'_> {
                 |found: &str| name.split_once("{{").map_or(found == name, |(prefix, _)| found.starts_with(prefix));
             let mut is_shared_storage = !hosts.is_empty();
             for host in &hosts {
-                let mut found = swarm.volumes.get(*host).into_iter().flatten().filter(|it| is_meant(&it.name));
+                let mut found = swarm.volumes.get(host).into_iter().flatten().filter(|it| is_meant(&it.name));
                 let is_device = found.clone().any(|it| it.options.as_ref().is_some_and(|it| it.contains_key("device")));
                 let is_copy = found.any(|it| it.labels.as_ref().is_some_and(|it| it.contains_key(SOURCE_LABEL)));
                 let is_coming =
-                    **host == self.docker.info.name && self.docker.volumes.iter().any(|it| is_meant(&it.name));
+                    *host == self.docker.info.name && self.docker.volumes.iter().any(|it| is_meant(&it.name));
                 if !is_device && !is_copy && !is_coming {
                     return Err(format!(
                         "its volume {name} is on {host}, which has no copy or does not answer in this swarm: run skep migrate docker \
@@ -219,19 +231,28 @@ impl Planner<'_> {
                 }
                 is_shared_storage &= is_device;
             }
-            if spec.mode.replicated.is_some() && !is_shared_storage {
-                spec.volume_affinity.get_or_insert(true);
-                // If services had this volume on different nodes, only the user can tell which one they mean.
-                let mut users =
-                    docker.services.iter().filter(|it| named_volumes(&it.spec).any(|mount| mount.source == *name));
-                let is_clear =
-                    users.all(|user| hosts_of(user).is_empty() || hosts_of(user) == hosts) && !name.contains("{{");
-                let has_tasks = replicas(spec) != Some(0) && spec.volume_affinity == Some(true);
-                homes
-                    .extend(hosts.iter().filter(|_| is_clear && has_tasks).map(|host| (name.clone(), (*host).clone())));
+            if spec.mode.replicated.is_some() && !is_shared_storage && *spec.volume_affinity.get_or_insert(true) {
+                homes.hosts.clone_from(&hosts);
+                homes.volumes.extend((!name.contains("{{")).then(|| name.clone()));
             }
         }
         Ok(homes)
+    }
+
+    /// Docker's managers replace the tasks of a node that stops, for as long as most of them run.
+    fn warn_of_rescheduling(&self, service: &Service) -> Option<String> {
+        let mut constraints =
+            service.spec.task_template.placement.iter().flat_map(|it| it.constraints.iter().flatten());
+        let is_free = constraints.all(|it| it.starts_with("node.role")) && replicas(&service.spec) == Some(1);
+        let has_other_nodes = self.docker.swarm.as_ref().is_some_and(|swarm| swarm.nodes.len() > 1);
+        let host = self.local.task_hosts.get(service.name())?.first()?;
+        (is_free && has_other_nodes && self.defers_swarm() && named_volumes(&service.spec).any(is_on_one_node)).then(|| {
+            format!(
+                "docker may move it to an empty volume while the nodes stop or start, so first run docker service update \
+                 --constraint-add node.hostname=={host} {}",
+                service.name()
+            )
+        })
     }
 
     /// What the user still has to do about a service that is here already.

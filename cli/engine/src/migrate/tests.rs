@@ -152,7 +152,7 @@ fn migration_refuses_the_containers_of_a_volume_that_has_changed_on_both_sides()
     }
 }
 
-/// The fields are those of API 1.52, as Docker 29 with the containerd image store sends them.
+/// Written by hand after the API reference of Docker 29, with the fields of its containerd image store.
 #[test]
 fn inventory_reads_the_responses_of_docker_29() {
     let digest = |digit: &str| format!("sha256:{}", digit.repeat(64));
@@ -375,4 +375,19 @@ fn swarm_migration_waits_for_the_switch_and_for_unreadable_secrets() {
     docker.containers[0].state.running = true;
     let plan = build_migration_plan(&docker, &local, &MigrationOptions { start: true, ..MigrationOptions::default() });
     assert_eq!(plan_lines(&plan, Kind::Service), ["+s2", "-j1", "+s3", "-s1"]);
+}
+
+#[test]
+fn service_with_a_volume_for_each_slot_is_refused_if_its_slots_have_a_gap() {
+    for (slots, action) in [([1, 2], MigrationAction::Comes), ([1, 3], MigrationAction::Stays)] {
+        let mount = serde_json::json!({"Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data"});
+        let template = serde_json::json!({"ContainerSpec": {"Image": "db", "Mounts": [mount]}});
+        let swarm = serde_json::json!({
+            "services": [{"ID": "s", "Spec": {"Name": "db", "Mode": {"Replicated": {"Replicas": 2}}, "TaskTemplate": template}}],
+            "tasks": slots.map(|slot| serde_json::json!({"ServiceID": "s", "Slot": slot, "DesiredState": "running"})),
+        });
+        let docker = DockerInventory::read(&serde_json::json!({"swarm": swarm})).unwrap();
+        let plan = build_migration_plan(&docker, &LocalInventory::default(), &MigrationOptions::default());
+        assert_eq!(found(&plan, "db").fate, action, "{plan:?}");
+    }
 }
