@@ -44,6 +44,9 @@ pub(super) struct Record {
     pub(super) scope: Option<Scope>,
     /// The process that is creating, or has created, the container.
     pub(super) creator: ProcessId,
+    /// Whether the creator had ended without a first process when the record was loaded.
+    #[serde(skip)]
+    is_abandoned: bool,
     /// The init process, once it exists.
     pub(super) init: Option<ProcessId>,
     /// The bundle's spec at the time of creation.
@@ -90,6 +93,7 @@ impl Record {
             cgroup,
             scope: None,
             creator: process::current_process_id(),
+            is_abandoned: false,
             init: None,
             specification,
         }
@@ -97,7 +101,13 @@ impl Record {
 
     /// Loads the record; `None` if it is missing, in which case nothing was created.
     pub(super) fn load(directory: &Path) -> Result<Option<Self>> {
-        Ok(files::load(&directory.join(STATE))?)
+        let read = || files::load::<Self>(&directory.join(STATE));
+        let Some(record) = read()? else { return Ok(None) };
+        if record.init.is_some() || record.creator.is_alive() {
+            return Ok(Some(record));
+        }
+        // The creator may have finished since the first read. Now that it has ended, its record is final.
+        Ok(read()?.map(|last| Self { is_abandoned: last.init.is_none() && last.creator == record.creator, ..last }))
     }
 
     /// Stores the record, which need not survive a reboot.
@@ -107,7 +117,7 @@ impl Record {
 
     /// Whether the process that was creating the container was killed.
     pub(super) fn was_creator_killed(&self) -> bool {
-        self.init.is_none() && !self.creator.is_alive()
+        self.is_abandoned
     }
 
     /// Whether the container has its own PID namespace, so that all its processes die with the first one.
