@@ -58,6 +58,7 @@ const REWORDING: &[(&str, usize)] = &[
 /// Command names, file formats and a test fixture, which only look like messages.
 const NO_MESSAGES: &[(&str, usize)] = &[
     ("cli/engine/src/compose/fixture.rs", 1),
+    ("cli/engine/src/migrate/raft_log.rs", 1),
     ("cli/src/remote/policy.rs", 3),
     ("cli/src/remote/server.rs", 1),
     ("cluster/src/backup/key_file.rs", 2),
