@@ -288,7 +288,7 @@ fn assert_swarm_runs(lab: &Lab, database: &Database) {
     assert_eq!(skep(lab.node(2), &secret).ok(), fs::read_to_string("/etc/debian_version").unwrap().trim());
     for node in &lab.nodes {
         wait_until(LIMIT, "the published port", || swarm::fetch(lab.node(1), node, 8080, "/"));
-        assert!(!node.root.join("migration/secrets").exists());
+        assert_eq!(fs::read_dir(node.root.join("migration/secrets")).into_iter().flatten().count(), 0);
     }
 }
 

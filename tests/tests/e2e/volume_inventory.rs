@@ -338,7 +338,7 @@ mod extended {
         let stack =
             stack.replace("image: postgres", "image: with-volume").replacen("data:/data", "data:/var/lib/pg", 1);
         let warning = "/data in blog_db is an anonymous volume";
-        assert_warns(&deploy(one, "--atomic --resolve-image never", "blog", &stack), &[warning]);
+        assert_warns(&deploy(one, "--atomic", "blog", &stack), &[warning]);
         wait_output(one, "status", warning);
     }
 

@@ -132,8 +132,8 @@ impl Engine {
         let mut warnings = self.await_workload(&migration.plan).await?;
         warnings.extend(losses::warn_if_docker_starts_at_boot());
         if options.only.is_empty() && migration.plan.check_complete().is_ok() {
-            self.edit_saved(|saved| (saved.is_switched, saved.stopped_with_dockerd) = (true, BTreeMap::new()))?;
             files::remove_tree(&self.secrets_directory())?;
+            self.edit_saved(|saved| (saved.is_switched, saved.stopped_with_dockerd) = (true, BTreeMap::new()))?;
         }
         Ok(warnings)
     }
