@@ -55,7 +55,8 @@ impl<'a> DataMap<'a> {
             } else if there.slots.difference(&here.slots).any(is_predecessor) {
                 true
             } else if here.has_data && is_excluded {
-                false
+                let has_owner = |it: &Location<'_>| it.users.iter().any(|(user, _)| user.has_volume_affinity());
+                others.any(Service::has_volume_affinity) && !has_owner(here) && !here.is_unowned()
             } else if others.peek().is_some() {
                 let is_missed = |user: &Service| match here.is_used_by(user) {
                     true => there.has_files() && !numbers_other_replica,

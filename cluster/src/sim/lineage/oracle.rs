@@ -90,7 +90,7 @@ pub(super) struct Oracle {
     pub successes: Vec<&'static str>,
     pub log: Vec<String>,
     /// The tasks that have started on other data and show no warning yet, with the volume and what they found.
-    pub unwarned: BTreeMap<String, (String, String)>,
+    pub unwarned: BTreeMap<String, String>,
     /// The swarm that each restored swarm comes from.
     originals: BTreeMap<usize, usize>,
     /// Restored swarms: `true` for a replacement and `false` for a drill, once the operator has decided.
@@ -153,7 +153,7 @@ impl Oracle {
         if !found.includes(&data.expected) {
             let detail =
                 format!("{slot:?} had {:?} on {}, and finds {:?}", data.expected.writes, data.home.node, found.writes);
-            self.unwarned.insert(task.to_owned(), (slot.volume.clone(), detail));
+            self.unwarned.insert(task.to_owned(), detail);
         } else if !has_warning {
             self.successes.push(QUIET_RESTART);
         }

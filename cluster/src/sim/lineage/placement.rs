@@ -41,7 +41,7 @@ impl Swarm {
             } else if is_only_copy && is_allowed {
                 oracle.violate(Invariant::RunsWhereDataIs, detail);
             } else {
-                oracle.unwarned.insert(task.id.to_string(), (name.clone(), detail));
+                oracle.unwarned.insert(task.id.to_string(), detail);
             }
         }
         for name in names.iter().filter(|_| task.job_iteration.is_none()) {

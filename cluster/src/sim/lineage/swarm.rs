@@ -22,7 +22,6 @@ use crate::control::ControlService;
 use crate::dispatcher::status::apply_report;
 use crate::env::{AgentEnv, Chance};
 use crate::inventory::collector::Collector;
-use crate::inventory::find_problems;
 use crate::logs::LogBroker;
 use crate::model::{Cluster, ClusterSpec, ServiceSpec, Task, TaskReport, TaskState};
 use crate::proto::volume_control_server::VolumeControl;
@@ -254,7 +253,7 @@ impl Swarm {
                 }
                 wait_ns @ ..=TIMEOUT_NS => self.world.pass(wait_ns.max(1)),
                 _ => {
-                    for (_, detail) in std::mem::take(&mut oracle.unwarned).into_values() {
+                    for detail in std::mem::take(&mut oracle.unwarned).into_values() {
                         oracle.violate(Invariant::NoSilentStartOnOtherData, detail);
                     }
                     return;
@@ -264,14 +263,10 @@ impl Swarm {
         oracle.violate(Invariant::SwarmSettles, format!("still busy after {ROUNDS_MAX} rounds"));
     }
 
-    /// A task that has started away from its data is excused by a warning of its own, or by a problem with that volume in `status`.
+    /// A task that has started away from its data must have a warning of its own.
     fn note_warnings(&self, oracle: &mut Oracle) {
-        let (view, inventory, count) = (&self.world.view, self.world.inventory.get(), oracle.unwarned.len());
-        let problems = if count == 0 { Vec::new() } else { find_problems(view, &inventory) };
-        oracle.unwarned.retain(|id, (volume, _)| {
-            view.tasks().get(id.as_str()).is_none_or(|task| task.volume_warning.is_empty())
-                && problems.iter().all(|problem| problem.volume != volume)
-        });
+        let (view, count) = (&self.world.view, oracle.unwarned.len());
+        oracle.unwarned.retain(|id, _| view.tasks().get(id.as_str()).is_none_or(|task| task.volume_warning.is_empty()));
         oracle.successes.extend(std::iter::repeat_n(WARNED_START, count - oracle.unwarned.len()));
     }
 
