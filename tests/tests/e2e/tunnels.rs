@@ -92,7 +92,9 @@ fn service_exec_reaches_tasks_on_other_nodes() {
     wait_program(three, "box", "sleep 888", true);
 
     // The loss of the node is reported, also to a client with an open session.
-    let sleeping = one.spawn(&["service", "exec", "box", "sleep", "999"]).unwrap();
+    // The output is larger than all buffers, so the client has its session before `sleep` runs.
+    let script = "head -c 30000000 /dev/zero; exec sleep $((998 + 1))";
+    let sleeping = one.spawn(&["service", "exec", "box", "sh", "-c", script]).unwrap();
     wait_program(three, "box", "sleep 999", true);
     three.partition().unwrap();
     sleeping.finish(Duration::from_secs(30)).unwrap().fails_saying(1, &["lost the connection to the process"]);
