@@ -1,4 +1,4 @@
-//! DNS-01: publishes an order's TXT value, and removes it when the order has ended.
+//! DNS-01: publishes an order's TXT value, and removes it when the attempt has ended.
 //!
 //! A TXT value is written to the swarm's store before it is published, and deleted from the store after its removal from DNS, so any leader
 //! can clean up. `DOMAIN` and `*.DOMAIN` have two values under one name, which are added and removed separately.
@@ -17,6 +17,9 @@ use crate::routes::secrets::{find_any_secret, secret_data};
 use crate::store::{View, remove_record};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// After a record has not appeared, it stays removed for this many times as long as it was waited for.
+const RETRY_FACTOR: u32 = 10;
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const REMOVAL_DELAY_MIN: Duration = Duration::from_secs(10);
 const REMOVAL_DELAY_MAX: Duration = Duration::from_hours(1);
 /// How many times removing a TXT value is attempted. All attempts together take about a day.
@@ -53,7 +56,10 @@ impl Driver {
         while let Err(reason) = dns_client.check(&secret, &name, &value).await {
             if clock.instant() >= deadline {
                 let timeout = duration::display(nanoseconds(dns_timing.timeout));
-                return Err(to_failure(format!("the TXT record has not appeared within {timeout}: {reason}")).into());
+                let failure = to_failure(format!(
+                    "the TXT record has not appeared within {timeout}, which is the secret's `timeout`: {reason}"
+                ));
+                return Err(failure.with_retry_after((RETRY_FACTOR * dns_timing.timeout).max(RETRY_DELAY_MIN)).into());
             }
             clock.sleep(CHECK_INTERVAL).await;
         }

@@ -15,6 +15,8 @@ use crate::store::View;
 
 /// How long a stalled order, or the back-off of a removed route, is retained.
 pub(super) const UNFINISHED_RETENTION: Duration = Duration::from_hours(24);
+/// A TXT record stays only for an attempt that begins within this time, because its name hides the host from a wildcard (RFC 4592).
+const TXT_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// Work that needs the ACME server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,8 +80,8 @@ impl Plan {
             .then(|| AcmeJob::CheckRenewal(record.id.clone()))
     }
 
-    /// Plans the removal of certificate records and DNS-01 TXT records that are no longer needed. `ordering_hosts` lists the domains that
-    /// still need an ACME order.
+    /// Plans the removal of certificate records and DNS-01 TXT records that are no longer needed. `ordering_hosts` lists the domains whose
+    /// ACME order is being attempted.
     fn clean_up(
         &mut self,
         view: &View,
@@ -151,9 +153,11 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
                     Source::Wildcard => {}
                     Source::OwnOrder => match certificate_plan.acme_job(view, certificate_record, settings, now_ns) {
                         Some(AcmeJob::Order(_)) => {
-                            ordering_hosts.insert(host);
                             // Hosts whose orders have not failed go first, and the others are retried in rotation.
                             let attempt_ns = next_attempt_ns(certificate_record.backoff.as_ref(), &settings.id);
+                            if attempt_ns <= after(now_ns, TXT_IDLE_MAX) {
+                                ordering_hosts.insert(host);
+                            }
                             if certificate_plan.is_due(attempt_ns, now_ns) {
                                 order_jobs.push((attempt_ns, certificate_record.expires_at_ns, host));
                             }

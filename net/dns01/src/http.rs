@@ -3,7 +3,7 @@
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Client, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use skep_http::ClientSettings;
@@ -11,6 +11,8 @@ use skep_http::ClientSettings;
 use crate::{Error, Result};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Less than the time limit of a step.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct Endpoint<'a> {
@@ -49,6 +51,7 @@ impl<'a> Endpoint<'a> {
             |error: reqwest::Error| connection_error(self.title, self.base, &root_cause(&error.without_url()));
         let mut response = request.send().await.map_err(to_error)?;
         let (provider_name, status, mut body) = (self.title, response.status(), Vec::new());
+        let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         if status.is_redirection() {
             return Err(Error::new(format!(
                 "{provider_name} answers {status}, and skep follows no redirect: correct the secret's url"
@@ -60,6 +63,10 @@ impl<'a> Endpoint<'a> {
                 return Err(Error::new(format!("{provider_name} sends over {limit} MiB: check the secret's url")));
             }
             body.extend_from_slice(&chunk);
+        }
+        if let Some(seconds) = retry_after.filter(|_| status == StatusCode::TOO_MANY_REQUESTS) {
+            // The failure is reported late, so that the next attempt comes after the provider's delay.
+            tokio::time::sleep(Duration::from_secs(seconds).min(RETRY_AFTER_MAX)).await;
         }
         Ok((status, body))
     }

@@ -16,12 +16,12 @@ const ADDRESSES_MAX: usize = 64;
 pub(crate) async fn check_zone(resolver: &Resolver, port: u16, name: &Name, value: &str) -> Result<()> {
     let (hosts, addresses): (Vec<_>, Vec<_>) = find_servers(resolver, port, name).await?.into_iter().unzip();
     let replies = query_all(&addresses, name).await;
-    let responding_servers: Vec<_> = addresses.iter().zip(&replies).filter(|(_, reply)| reply.is_ok()).collect();
+    let has_reply = replies.iter().any(io::Result::is_ok);
     for ((host, address), reply) in hosts.iter().zip(&addresses).zip(&replies) {
-        // Ignore an address if only the other IP family responds, because many hosts have no IPv6 route and some have no IPv4 route.
-        let only_other_family_responds = !responding_servers.is_empty()
-            && responding_servers.iter().all(|(other_address, _)| other_address.is_ipv4() != address.is_ipv4());
-        if !only_other_family_responds && let Some(problem) = find_problem(reply, name, value) {
+        // A resolver skips a server that does not answer at all, and so does the ACME server's.
+        if (reply.is_ok() || !has_reply)
+            && let Some(problem) = find_problem(reply, name, value)
+        {
             return Err(Error::new(format!(
                 "the name server {host} ({address}) {problem}; if the ACME server uses other name servers, \
                  set resolvers or check-servers in the secret"

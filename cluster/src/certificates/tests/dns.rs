@@ -96,12 +96,14 @@ async fn dns01_leaves_no_txt_record_when_leader_is_killed_at_any_step() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dns01_validation_waits_for_slow_dns_server_without_new_order() {
+async fn dns01_record_that_has_not_appeared_is_removed_until_the_next_attempt_of_the_same_order() {
     let swarm = with_dns(&[HOST, "example.org"]).await;
     swarm.server().dns_lag = Duration::from_mins(8);
     swarm.lead(400).await;
     assert!(swarm.error().contains("ns2 lacks it"), "{}", swarm.error());
-    swarm.lead(100).await;
+    assert_eq!(swarm.store.view().records::<DnsChallenge>().count(), 0);
+    swarm.server().dns_lag = Duration::from_mins(4);
+    swarm.lead(3400).await;
     swarm.assert_issued(2);
     assert!(swarm.server().validations.iter().map(|it| it.0).eq([ChallengeKind::Http, ChallengeKind::Dns]));
     assert_eq!(swarm.server().orders.len(), 2);

@@ -53,7 +53,7 @@ async fn failed_cname_lookup_tries_next_resolver_and_never_means_no_cname() {
 }
 
 #[tokio::test]
-async fn dns01_propagation_requires_txt_value_at_every_name_server_address() {
+async fn dns01_propagation_requires_txt_value_at_every_name_server_that_answers() {
     let [first, second, third] = bind(["127.0.0.1", "127.0.0.2", "127.0.0.3"]).await;
     let primary = Records::new(&format!("{ZONE}, example.test NS ns2.test, ns2.test A 127.0.0.2, {NAME} TXT new"));
     let secondary = Records::new(&format!("{NAME} TXT old"));
@@ -69,7 +69,7 @@ async fn dns01_propagation_requires_txt_value_at_every_name_server_address() {
     primary.add("ns2.test AAAA ::ffff:127.0.0.3");
     check().await.unwrap();
     primary.add("ns2.test A 127.0.0.3");
-    assert_fails(check().await, "does not answer");
+    check().await.unwrap();
 }
 
 #[tokio::test]
