@@ -1,12 +1,14 @@
 //! The flags of `swarm update` that correspond to Traefik's static options.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
-use skep_routes::Severity;
+use skep_routes::{Context, Severity, Tls, TraefikConfig};
 
 use crate::flat::{Options, children, is_enabled, is_within};
-use crate::load::address_port;
+use crate::load::{Configuration, address_port};
 use crate::report::Report;
+use crate::service::{Service, resolve};
 
 const WITHOUT_FLAGS: [(&str, Severity, &str); 11] = [
     ("accesslog", Severity::Note, "skep's log has its own format and no filters: see `skep route logs`"),
@@ -24,9 +26,10 @@ const WITHOUT_FLAGS: [(&str, Severity, &str); 11] = [
 const VERSION1_FILES: &str = "skep does not read the frontends in Traefik 1's files: move them to labels or routes";
 
 /// Adds the equivalent `swarm update` flags to the report, and a finding for each static option that has no such flag.
-pub(crate) fn suggest(options: &Options, report: &mut Report) {
-    suggest_networks(options, "forwardedheaders", "--proxy-trusted-from", report);
-    suggest_networks(options, "proxyprotocol", "--proxy-protocol-from", report);
+pub(crate) fn suggest(options: &Options, services: &[Service], dns_domains: &[String], report: &mut Report) {
+    let is_behind_mesh = services.iter().any(|service| service.is_traefik() && service.is_on_ingress);
+    suggest_networks(options, "forwardedheaders", "--proxy-trusted-from", is_behind_mesh, report);
+    suggest_networks(options, "proxyprotocol", "--proxy-protocol-from", is_behind_mesh, report);
     if is_enabled(options, "ping") {
         let is_public = options.get("ping.entrypoint").is_some_and(|it| is_public(options, &it.to_ascii_lowercase()));
         if is_public {
@@ -40,7 +43,7 @@ pub(crate) fn suggest(options: &Options, report: &mut Report) {
     for (section, severity, message) in WITHOUT_FLAGS.into_iter().filter(|entry| is_enabled(options, entry.0)) {
         report.add(severity, section, message);
     }
-    suggest_acme(options, report);
+    suggest_acme(options, dns_domains, report);
 }
 
 fn is_public(options: &Options, entrypoint: &str) -> bool {
@@ -49,7 +52,7 @@ fn is_public(options: &Options, entrypoint: &str) -> bool {
     matches!(published_port.or(address_port(options, entrypoint)), Some(80 | 443))
 }
 
-fn suggest_networks(options: &Options, section: &str, flag: &str, report: &mut Report) {
+fn suggest_networks(options: &Options, section: &str, flag: &str, is_behind_mesh: bool, report: &mut Report) {
     let mut network_lists = BTreeSet::new();
     for name in children(options, "entrypoints").iter().filter(|name| is_public(options, name)) {
         let [insecure_key, trusted_ips_key] =
@@ -67,15 +70,60 @@ fn suggest_networks(options: &Options, section: &str, flag: &str, report: &mut R
         let message = format!("the entrypoints trust different networks, but {flag} applies to both HTTP and HTTPS");
         report.add(Severity::Warning, &format!("entrypoints.*.{section}.trustedips"), message);
     }
-    network_lists.into_iter().flatten().for_each(|network| report.add_flag(flag, network));
+    for network in network_lists.into_iter().flatten() {
+        let is_private =
+            network.split('/').next().and_then(|it| it.parse().ok()).is_some_and(|it: Ipv4Addr| it.is_private());
+        if network.ends_with("/0") {
+            report.add(
+                Severity::Warning,
+                network,
+                format!("every client could choose its address: give {flag} only your load balancers"),
+            );
+            continue;
+        }
+        if is_private && is_behind_mesh {
+            let message = format!(
+                "Docker's routing mesh hides the sender, so this may be the ingress network. skep sees the real address: give {flag} \
+                 that of your load balancer"
+            );
+            report.add(Severity::Warning, network, message);
+        }
+        report.add_flag(flag, network);
+    }
 }
 
-pub(crate) fn uses_dns_challenge(options: &Options) -> bool {
+/// The domains that Traefik validates by DNS-01; `""` for all, if it has no other kind of resolver.
+pub(crate) fn dns_domains(configuration: &Configuration, services: &[Service]) -> Vec<String> {
+    let options = &configuration.static_options;
+    let uses = |name: &str, kind: &str| {
+        is_enabled(options, &format!("certificatesresolvers.{}.acme.{kind}challenge", name.to_ascii_lowercase()))
+    };
     let resolvers = children(options, "certificatesresolvers");
-    resolvers.iter().any(|name| is_enabled(options, &format!("certificatesresolvers.{name}.acme.dnschallenge")))
+    if !resolvers.iter().any(|name| uses(name, "dns")) {
+        return Vec::new();
+    }
+    if resolvers.iter().all(|name| uses(name, "dns") || !(uses(name, "http") || uses(name, "tls"))) {
+        return vec![String::new()];
+    }
+    // The certificates that are left without the other resolvers.
+    let without_others = |options: &Options| {
+        let convert = |(key, value): (&String, &String)| match key.to_ascii_lowercase().strip_suffix(".certresolver") {
+            Some(tls) if !uses(value, "dns") => (key[..tls.len()].to_owned(), "true".to_owned()),
+            _ => (key.clone(), value.clone()),
+        };
+        Options::from_iter(options.iter().map(convert))
+    };
+    let traefik = TraefikConfig::parse(&without_others(options), &without_others(&configuration.dynamic_options));
+    let context = Context { traefik: Some(traefik.into()), dns_domains: vec![String::new()], ..Context::default() };
+    let services =
+        services.iter().map(|it| Service { labels: without_others(&it.labels), routes: Vec::new(), ..it.clone() });
+    let hosts =
+        resolve(&Vec::from_iter(services), &context).certificates.into_iter().filter(|(_, tls)| *tls == Tls::Acme);
+    let domains = BTreeSet::from_iter(hosts.map(|(host, _)| host.trim_start_matches("*.").to_owned()));
+    domains.iter().filter(|name| !domains.iter().any(|parent| name.ends_with(&format!(".{parent}")))).cloned().collect()
 }
 
-fn suggest_acme(options: &Options, report: &mut Report) {
+fn suggest_acme(options: &Options, dns_domains: &[String], report: &mut Report) {
     // A swarm has one ACME account, so the account flags come from the first resolver; staging resolvers sort last.
     let mut acme_sections = Vec::new();
     for resolver in children(options, "certificatesresolvers").iter().map(|it| format!("certificatesresolvers.{it}")) {
@@ -115,7 +163,9 @@ fn suggest_acme(options: &Options, report: &mut Report) {
                 "email" | "caserver" | "httpchallenge" | "tlschallenge" => continue,
                 "storage" => (Severity::Note, "to keep its certificates, give this file to `skep route import-certs`"),
                 "dnschallenge" => {
-                    report.add_flag("--acme-dns", "DNS_SECRET");
+                    for domain in dns_domains {
+                        report.add_flag("--acme-dns", format!("{domain}=DNS_SECRET").trim_start_matches('='));
+                    }
                     (
                         Severity::Warning,
                         match option_value(&key, "provider").map(String::as_str) {

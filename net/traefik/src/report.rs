@@ -149,9 +149,10 @@ pub fn check(
     let mut configuration = load(services, config_sources, stored_config, &mut migration_report);
     configuration.remove_unused_values();
     let Configuration { static_options, dynamic_options } = &configuration;
-    flags::suggest(static_options, &mut migration_report);
-    if route_context.dns_domains.is_empty() && flags::uses_dns_challenge(static_options) {
-        route_context.dns_domains.push(String::new());
+    let dns_domains = flags::dns_domains(&configuration, services);
+    flags::suggest(static_options, services, &dns_domains, &mut migration_report);
+    if route_context.dns_domains.is_empty() {
+        route_context.dns_domains = dns_domains;
     }
     route_context.traefik = Some(Arc::new(TraefikConfig::parse(static_options, dynamic_options)));
     let resolved_routes = resolve(services, &route_context);

@@ -260,3 +260,40 @@ fn traefik_check_reports_missing_provider_and_misplaced_section() {
     let file = format!("{ALLOW}\nrouters: {{admin: {{middlewares: [guard]}}}}");
     assert_reported(&run(&[with_directory(&[("/d/a.yml", &file)])]).0, "routers is not read");
 }
+
+#[test]
+fn dns_01_is_suggested_only_for_the_domains_of_its_resolver() {
+    let dns = "--certificatesresolvers.dns.acme.dnschallenge.provider=cloudflare";
+    let app = |name: &str, host: &str, more: &str| {
+        let router = format!("traefik.http.routers.{name}");
+        let labels =
+            format!("{router}.rule=Host(`{host}`) {more} traefik.http.services.{name}.loadbalancer.server.port=80");
+        Service {
+            name: name.into(),
+            labels: options(&labels.replace("R.", &format!("{router}."))),
+            ..Service::default()
+        }
+    };
+    let apps = [
+        app("a", "a.example.com", "R.tls.certresolver=dns R.tls.domains[0].main=*.example.com"),
+        app("b", "shop.example.org", "R.tls.certresolver=dns"),
+        app("c", "customer.example.net", "R.tls.certResolver=web"),
+    ];
+    let suggested = |resolvers: &str| {
+        let flags = run(&[&[traefik(&format!("{FLAGS} {resolvers}"), &[])], &apps[..]].concat()).0.flags;
+        Vec::from_iter(flags.iter().filter_map(|flag| Some(flag.strip_prefix("--acme-dns=")?.to_owned())))
+    };
+    assert_eq!(suggested(dns), ["DNS_SECRET"]);
+    let both = format!("{dns} --certificatesresolvers.web.acme.httpchallenge.entrypoint=web");
+    assert_eq!(suggested(&both), ["example.com=DNS_SECRET", "shop.example.org=DNS_SECRET"]);
+}
+
+#[test]
+fn trusted_networks_that_mean_something_else_here_are_reported() {
+    let flags = format!("{FLAGS} --entrypoints.web.forwardedheaders.trustedips=10.0.0.0/24,0.0.0.0/0");
+    let (report, _) = run(&[Service { is_on_ingress: true, ..traefik(&flags, &[]) }]);
+    assert_eq!(report.flags, ["--proxy-trusted-from=10.0.0.0/24"]);
+    for expected in ["may be the ingress network", "every client could choose"] {
+        assert!(report.differences.iter().any(|it| it.message.contains(expected)), "{report:#?}");
+    }
+}
