@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use skep_routes::config::{Challenge, ChallengeResponse, Entry, ServiceRoutes, Settings};
 use skep_routes::{Middleware, Route};
+use tokio::time::Instant;
 
 use crate::lock;
 use crate::metrics::RouteMetrics;
@@ -65,7 +65,6 @@ enum Compiled {
 pub(crate) struct Configuration {
     entries: BTreeMap<String, (Arc<Entry>, Compiled)>,
     pub upstreams: Upstreams,
-    tombstones: Vec<Arc<CompiledRoute>>,
     /// The request counters, keyed by service and route.
     metrics: BTreeMap<(String, String), Arc<Mutex<RouteMetrics>>>,
 }
@@ -83,7 +82,7 @@ impl Configuration {
                 removable_entries.map(|(key, _)| key).filter(|key| !retained_keys.contains(*key)).cloned().collect();
         }
         let (mut problems, mut removed_upstreams, mut needs_rebuild) = (Vec::new(), Vec::new(), false);
-        let mut outdated_routes = Vec::new();
+        let mut new_routes = Vec::new();
         for entry in update.put {
             let key = entry.key();
             if self.entries.get(&key).is_some_and(|(existing, _)| *existing == entry) {
@@ -92,9 +91,10 @@ impl Configuration {
             match self.compile(&entry, &mut problems) {
                 Ok(compiled_entry) => {
                     needs_rebuild |= !matches!(compiled_entry, Compiled::Upstream(_));
-                    if let Some((_, Compiled::Routes(routes))) = self.entries.insert(key, (entry, compiled_entry)) {
-                        outdated_routes.extend(routes);
+                    if let Compiled::Routes(routes) = &compiled_entry {
+                        new_routes.extend(routes.iter().cloned());
                     }
+                    self.entries.insert(key, (entry, compiled_entry));
                 }
                 Err(error) => problems.push(format!("{key}: {error}")),
             }
@@ -102,23 +102,17 @@ impl Configuration {
         for (_, compiled_entry) in update.remove.iter().filter_map(|key| self.entries.remove(key)) {
             match compiled_entry {
                 Compiled::Upstream(upstream) => removed_upstreams.push(upstream),
-                Compiled::Routes(routes) => {
-                    outdated_routes.extend(routes);
-                    needs_rebuild = true;
-                }
                 _ => needs_rebuild = true,
             }
         }
         if needs_rebuild {
-            // Leave tombstones, which reject the requests of removed protected routes for a while. A tombstone has no effect if its route
-            // still exists.
-            let expires_at = Instant::now() + proxy_state.limits.removed_route_hold;
-            self.tombstones.extend(outdated_routes.into_iter().filter_map(|it| it.tombstone(expires_at)).map(Arc::new));
-            self.tombstones.retain(|tombstone| !tombstone.has_expired());
             let new_tables = Arc::new(self.build_tables());
             let old_tables = std::mem::replace(&mut *lock(&proxy_state.tables), new_tables);
             drop(old_tables);
             self.metrics.retain(|_, metrics| Arc::strong_count(metrics) > 1);
+        }
+        for destination in new_routes.iter().filter_map(|route| route.destination.as_ref()) {
+            *lock(&destination.upstream.routed_at) = Some(Instant::now());
         }
         // Empty the backend lists of the removed upstreams only after the new route tables are installed. Until then, requests still use
         // the old routes and need those backends.
@@ -167,7 +161,6 @@ impl Configuration {
 
     fn build_tables(&self) -> Tables {
         let mut routing_tables = Tables::default();
-        self.tombstones.iter().for_each(|tombstone| routing_tables.router.insert(tombstone));
         for (entry, compiled_entry) in self.entries.values() {
             if let Entry::Routes(service) = &**entry {
                 service.routes.iter().for_each(|route| routing_tables.certificates.add_source(route));

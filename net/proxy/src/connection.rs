@@ -40,9 +40,8 @@ pub(crate) struct Connection {
     /// [`Origin`](crate::front::Origin).
     pub scheme: Scheme,
     pub client: IpAddr,
-    /// `client` and the port that it connected to, as header values.
+    /// `client` as a header value.
     pub client_header: HeaderValue,
-    pub port_header: HeaderValue,
     /// A request had both `Content-Length` and `Transfer-Encoding`.
     pub has_ambiguous_request: AtomicBool,
     /// Whether the connection was upgraded and no longer carries HTTP.
@@ -62,7 +61,7 @@ impl Connection {
     pub(crate) fn new(
         proxy_state: Arc<State>,
         scheme: Scheme,
-        (client, port): (IpAddr, u16),
+        client: IpAddr,
         deadline: Instant,
         permit: OwnedSemaphorePermit,
     ) -> Option<Self> {
@@ -71,7 +70,6 @@ impl Connection {
             scheme,
             client,
             client_header: client.to_string().try_into().ok()?,
-            port_header: port.into(),
             has_ambiguous_request: false.into(),
             is_upgraded: false.into(),
             shut_down: Notify::new(),

@@ -24,7 +24,7 @@ use crate::request_body::UploadHold;
 use crate::route::TaskAsHost;
 use crate::task_tls::is_protocol_refused;
 use crate::upstream::{Destination, is_grpc};
-use crate::{Scheme, headers};
+use crate::{Scheme, headers, lock};
 
 /// The maximum number of times that tasks may process one request, because the request itself may be crashing them.
 const MAX_SENDS: usize = 3;
@@ -71,6 +71,10 @@ pub(crate) async fn forward(
                 backends_changed_at.min(http_exchange.started).elapsed() < state.limits.task_wait
             }) {
                 tokio::time::sleep(TASK_POLL_INTERVAL).await;
+                // The next task may need a protection that the request has not passed.
+                if lock(&upstream.routed_at).is_some_and(|routed_at| routed_at >= http_exchange.started) {
+                    return Err(NO_TASK);
+                }
                 tried_backends.clear();
                 continue;
             }

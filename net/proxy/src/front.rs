@@ -72,23 +72,22 @@ impl Origin {
         headers::remove_where(header_map, |name| is_reserved(name) && !(self.is_trusted && is_proxy_header(name)));
         remove_connection_options(header_map, is_reserved);
 
-        let (mut forwarded_for, mut client, mut port) = (None, None, None);
+        let (mut forwarded_for, mut client) = (None, None);
         if self.is_trusted {
             let forwarded_for_values =
                 header_map.get_all(X_FORWARDED_FOR).iter().chain([&peer.client_header]).map(HeaderValue::as_bytes);
             forwarded_for = HeaderValue::try_from(Vec::from_iter(forwarded_for_values).join(&b", "[..])).ok();
             client = HeaderValue::try_from(self.client.to_string()).ok();
-            port = header_map.contains_key(X_FORWARDED_PROTO).then(|| self.port_at_front(host).into());
         }
         header_map.reserve(6);
         header_map.insert(X_FORWARDED_FOR, forwarded_for.unwrap_or_else(|| peer.client_header.clone()));
         header_map.entry(X_FORWARDED_HOST).or_insert_with(|| host.header.clone());
-        header_map.entry(X_FORWARDED_PORT).or_insert_with(|| port.unwrap_or_else(|| peer.port_header.clone()));
+        header_map.entry(X_FORWARDED_PORT).or_insert_with(|| self.port_of_client(host).into());
         header_map.insert(X_FORWARDED_PROTO, HeaderValue::from_static(self.scheme.as_str()));
         header_map.insert(X_REAL_IP, client.unwrap_or_else(|| peer.client_header.clone()));
     }
 
-    fn port_at_front(self, host: &Host) -> u16 {
+    fn port_of_client(self, host: &Host) -> u16 {
         let explicit_port = host.header.to_str().ok().and_then(|text| text.rsplit_once(':')?.1.parse().ok());
         explicit_port.unwrap_or(if self.scheme == Scheme::Https { 443 } else { 80 })
     }

@@ -26,7 +26,6 @@ use crate::scheme::select_after_tls;
 use crate::{Scheme, tunnel};
 
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-const MOVING_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is being changed.\n");
 const BROKEN_ROUTE: Refusal = Refusal(StatusCode::SERVICE_UNAVAILABLE, "This route is not configured correctly.\n");
 const NO_CERTIFICATE: Refusal = Refusal(
     StatusCode::SERVICE_UNAVAILABLE,
@@ -175,7 +174,7 @@ async fn serve_route<'a>(
         Ok(middlewares) => middlewares,
         Err(error) => {
             http_exchange.progress().error = Some(error.clone());
-            return if route.is_tombstone() { MOVING_ROUTE } else { BROKEN_ROUTE }.into();
+            return BROKEN_ROUTE.into();
         }
     };
     if http_exchange.connection.scheme == Scheme::Https && !route.serves(Scheme::Https) {

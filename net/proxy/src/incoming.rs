@@ -10,7 +10,11 @@ use http::header::CONTENT_LENGTH;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::body::{BodyError, NextFrame};
+use crate::http2::BodyReceiver;
 use crate::interim::InterimSender;
+
+/// A body up to this length has too few frames to exhaust a connection's budget.
+const SHORT_BODY_BYTES: u64 = 1024;
 
 pub(crate) struct Incoming {
     source: Source,
@@ -21,6 +25,7 @@ pub(crate) struct Incoming {
 enum Source {
     Http1(hyper::body::Incoming),
     Http2 { stream: RecvStream, remaining: Option<u64>, has_read_data: bool },
+    Http2Streaming { receiver: BodyReceiver, remaining: Option<u64> },
 }
 
 impl Incoming {
@@ -32,7 +37,11 @@ impl Incoming {
     pub(crate) fn http2(stream: RecvStream, headers: &HeaderMap) -> Self {
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let remaining_bytes = length.or_else(|| stream.is_end_stream().then_some(0));
-        Self { source: Source::Http2 { stream, remaining: remaining_bytes, has_read_data: false }, expectation: None }
+        let source = match remaining_bytes {
+            Some(..=SHORT_BODY_BYTES) => Source::Http2 { stream, remaining: remaining_bytes, has_read_data: false },
+            remaining => Source::Http2Streaming { receiver: BodyReceiver::new(stream), remaining },
+        };
+        Self { source, expectation: None }
     }
 
     /// Whether all body data has been read, so that at most trailers or an empty frame follow.
@@ -60,6 +69,12 @@ impl Body for Incoming {
                 *has_read_data = true;
                 Poll::Ready(ready!(stream.poll_trailers(context))?.map(|trailers| Ok(Frame::trailers(trailers))))
             }
+            Source::Http2Streaming { receiver, remaining } => {
+                let frame = ready!(receiver.poll_frame(context)?);
+                let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+                *remaining = remaining.map(|bytes| bytes.saturating_sub(length as u64));
+                Poll::Ready(frame.map(Ok))
+            }
         }
     }
 
@@ -67,13 +82,15 @@ impl Body for Incoming {
         match &self.source {
             Source::Http1(body) => body.is_end_stream(),
             Source::Http2 { stream, .. } => stream.is_end_stream(),
+            Source::Http2Streaming { receiver, .. } => receiver.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
             Source::Http1(body) => body.size_hint(),
-            Source::Http2 { remaining: remaining_bytes, .. } => {
+            Source::Http2 { remaining: remaining_bytes, .. }
+            | Source::Http2Streaming { remaining: remaining_bytes, .. } => {
                 remaining_bytes.map(SizeHint::with_exact).unwrap_or_default()
             }
         }

@@ -45,6 +45,5 @@ impl HostIndex {
                 path_index.lengths.iter().filter_map(move |length| path_index.routes.get(path.get(..*length)?))
             })
             .flatten()
-            .filter(|route| !route.has_expired())
     }
 }

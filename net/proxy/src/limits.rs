@@ -8,6 +8,10 @@ pub(crate) const HEADER_BYTES: u32 = 64 << 10;
 pub(crate) const STREAMS: u32 = 128;
 /// Bytes buffered for each direction of a connection or stream.
 pub(crate) const BUFFER_BYTES: u32 = 256 << 10;
+/// The memory for small DATA frames that one HTTP/2 connection has received, and that are not in their streams' buffers yet.
+pub(crate) const SMALL_FRAME_BYTES: usize = 32 << 20;
+/// How many cancelled streams an HTTP/2 connection remembers. Frames for a forgotten one count as protocol errors.
+pub(crate) const CANCELLED_STREAMS: usize = 1024;
 
 /// Limits on connections, time and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +34,7 @@ pub struct Limits {
     pub tunnel_idle: Duration,
     /// For this long after a service's set of tasks changes, a request that finds no reachable task waits for one instead of failing.
     pub task_wait: Duration,
-    /// How long after the removal of a protected route its requests are prevented from reaching a less specific, unprotected route.
+    /// Has no effect. The leader keeps a removed protection for as long as a task needs it.
     pub removed_route_hold: Duration,
     /// The maximum size of one buffered body, in bytes.
     pub buffered_body: usize,
@@ -62,7 +66,7 @@ impl Limits {
             request_idle: Duration::from_secs(300),
             tunnel_idle: Duration::from_secs(3600),
             task_wait: Duration::from_secs(10),
-            removed_route_hold: Duration::from_secs(30),
+            removed_route_hold: Duration::ZERO,
             buffered_body: skep_routes::BUFFERED_BODY_BYTES,
             buffered_per_service: 128 << 20,
             buffered_total: 256 << 20,

@@ -13,9 +13,9 @@ const V2_START: &[u8] = b"\r\n\r\n\0\r";
 const V1_MAX_BYTES: usize = 107;
 const V2_FIXED_BYTES: usize = 16;
 
-/// Reads the PROXY protocol header, and no bytes after it. Returns the client's address and the port that it connected to; `None` if there
+/// Reads the PROXY protocol header, and no bytes after it. Returns the client's address; `None` if there
 /// is no header, or if the header names no TCP client, as for a health check.
-pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
+pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
     let mut peek_buffer = [0; V1_MAX_BYTES];
     loop {
         let length = stream.peek(&mut peek_buffer).await?;
@@ -35,32 +35,28 @@ pub(crate) async fn read_header(stream: &mut TcpStream) -> io::Result<Option<(Ip
 }
 
 /// Reads a version 1 header. The first `known_length` bytes of the stream are already known to belong to it.
-async fn read_v1(stream: &mut TcpStream, known_length: usize) -> io::Result<Option<(IpAddr, u16)>> {
+async fn read_v1(stream: &mut TcpStream, known_length: usize) -> io::Result<Option<IpAddr>> {
     let mut line = vec![0; known_length];
     stream.read_exact(&mut line).await?;
     while !line.ends_with(b"\n") && line.len() < V1_MAX_BYTES {
         line.push(stream.read_u8().await?);
     }
     Ok(match v1::Header::try_from(&line[..]).map_err(io::Error::other)?.addresses {
-        v1::Addresses::Tcp4(addresses) => Some((addresses.source_address.into(), addresses.destination_port)),
-        v1::Addresses::Tcp6(addresses) => Some((addresses.source_address.to_canonical(), addresses.destination_port)),
+        v1::Addresses::Tcp4(addresses) => Some(addresses.source_address.into()),
+        v1::Addresses::Tcp6(addresses) => Some(addresses.source_address.to_canonical()),
         v1::Addresses::Unknown => None,
     })
 }
 
-async fn read_v2(stream: &mut TcpStream) -> io::Result<Option<(IpAddr, u16)>> {
+async fn read_v2(stream: &mut TcpStream) -> io::Result<Option<IpAddr>> {
     let mut bytes = vec![0; V2_FIXED_BYTES];
     stream.read_exact(&mut bytes).await?;
     bytes.resize(V2_FIXED_BYTES + usize::from(u16::from_be_bytes([bytes[14], bytes[15]])), 0);
     stream.read_exact(&mut bytes[V2_FIXED_BYTES..]).await?;
     let header = v2::Header::try_from(&bytes[..]).map_err(io::Error::other)?;
     Ok(match (header.command, header.addresses) {
-        (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
-            Some((addresses.source_address.into(), addresses.destination_port))
-        }
-        (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => {
-            Some((addresses.source_address.to_canonical(), addresses.destination_port))
-        }
+        (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => Some(addresses.source_address.into()),
+        (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => Some(addresses.source_address.to_canonical()),
         _ => None,
     })
 }

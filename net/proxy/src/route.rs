@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::request::Parts;
 use regex::Regex;
@@ -41,8 +41,6 @@ pub(crate) struct CompiledRoute {
     pub task_as_host: bool,
     /// The target service's ID and port.
     pub target: Option<(String, u16)>,
-    /// When the route expires. Set only for a tombstone.
-    expires_at: Option<Instant>,
     /// The route's middlewares, or why it cannot be served.
     pub steps: Result<Vec<Step>, String>,
     pub destination: Option<Destination>,
@@ -83,7 +81,6 @@ impl CompiledRoute {
                 && route.target.is_some()
                 && !route.redirects_to_https(),
             target: route.target.as_ref().map(|target| (target.service_id.clone(), target.port)),
-            expires_at: None,
             steps: error.map_or_else(|| route.middlewares.iter().map(compile_middleware).collect(), Err),
             destination: destination.ok().flatten(),
             sticky: route.sticky.clone(),
@@ -94,38 +91,6 @@ impl CompiledRoute {
             compiled_route.guard = Some(Guard::new(&route.matcher, !compiled_route.restricts_access())?);
         }
         Ok(compiled_route)
-    }
-
-    /// Creates a tombstone, which rejects the requests of a protected route after its removal. Moving a route to another service takes two
-    /// updates, and between them a less specific route would serve its paths without authentication.
-    pub(crate) fn tombstone(&self, expires_at: Instant) -> Option<Self> {
-        (!self.protection.is_empty()).then(|| Self {
-            matcher: self.matcher.clone(),
-            precedence: self.precedence,
-            host_regex: self.host_regex.clone(),
-            path_regex: self.path_regex.clone(),
-            conditions: self.conditions.clone(),
-            redirects_to_https: false,
-            task_as_host: false,
-            protection: self.protection.clone(),
-            guard: self.guard.clone(),
-            is_http_router: false,
-            target: self.target.clone(),
-            expires_at: Some(expires_at),
-            steps: Err("this protected route was just removed, and may be moving to another service".to_owned()),
-            destination: None,
-            sticky: None,
-            idle_timeout: None,
-            metrics: self.metrics.clone(),
-        })
-    }
-
-    pub(crate) fn is_tombstone(&self) -> bool {
-        self.expires_at.is_some()
-    }
-
-    pub(crate) fn has_expired(&self) -> bool {
-        self.expires_at.is_some_and(|deadline| deadline <= Instant::now())
     }
 
     /// Whether the route serves requests with this scheme, rather than redirecting or ignoring them.
@@ -148,7 +113,7 @@ impl CompiledRoute {
 
     /// Whether this route rejects every client that `other` rejects. The protection of a broken route is unknown.
     pub(crate) fn covers(&self, other: &Self) -> bool {
-        (other.steps.is_ok() || other.is_tombstone()) && self.protection.covers(&other.protection)
+        other.steps.is_ok() && self.protection.covers(&other.protection)
     }
 
     /// Whether this route may serve the same content as `other`. The service of a broken route may be unknown.

@@ -14,8 +14,7 @@ use crate::route::{CompiledRoute, Lookup};
 #[derive(Default)]
 pub(crate) struct Router {
     routes: HostIndex,
-    tombstones: HostIndex,
-    /// The restricted routes, including placeholders for recently removed ones, indexed by host and case-folded path. Used to stop a
+    /// The restricted routes, indexed by host and case-folded path. Used to stop a
     /// request such as `/ADMIN` from bypassing a route for `/admin`.
     guarded: HostIndex,
     /// The small subset of the restricted routes in `guarded` that a request could bypass even with a path that has no uppercase letters or
@@ -45,8 +44,7 @@ impl Selected {
 
 impl Router {
     pub(crate) fn insert(&mut self, route: &Arc<CompiledRoute>) {
-        let index = if route.is_tombstone() { &mut self.tombstones } else { &mut self.routes };
-        index.insert(route.path_prefix(), route);
+        self.routes.insert(route.path_prefix(), route);
         if let Some(bypass_guard) = &route.guard {
             self.guarded.insert(bypass_guard.prefix(), route);
             if bypass_guard.applies_to_folded_paths {
@@ -110,13 +108,9 @@ impl Router {
 
     fn find(&self, lookup: Lookup<'_>) -> Option<&Arc<CompiledRoute>> {
         let matching_routes = self.routes.candidates(lookup.host, lookup.path).filter(|route| route.matches(lookup));
-        let route = matching_routes.max_by_key(|route| {
+        matching_routes.max_by_key(|route| {
             (route.precedence, route.serves(lookup.scheme), route.steps.is_err(), !route.protection.is_empty())
-        })?;
-        let mut tombstones = self.tombstones.candidates(lookup.host, lookup.path);
-        tombstones
-            .find(|it| it.precedence > route.precedence && it.matches(lookup) && !route.covers(it))
-            .or(Some(route))
+        })
     }
 
     /// Selects the route by path, and keeps `/public/..%2Fadmin` and `/ADMIN` from bypassing the authentication of `/admin`.
@@ -200,12 +194,8 @@ impl Router {
                 {
                     return Err(Refusal::BAD_PATH);
                 }
-                // Ignore the placeholder (tombstone) of a removed route if a live route with the same matching rule exists.
-                Difference::FinalSlash
-                    if bypasses_restriction
-                        && !(guarded_route.is_tombstone() && self.has_successor(lookup, guarded_route)) =>
-                {
-                    if !guarded_route.is_tombstone() && !guarded_route.covers(&route_selection.route) {
+                Difference::FinalSlash if bypasses_restriction => {
+                    if !guarded_route.covers(&route_selection.route) {
                         return Err(Refusal::BAD_PATH);
                     }
                     route_selection.route = guarded_route.clone();
@@ -214,10 +204,6 @@ impl Router {
             }
         }
         Ok(())
-    }
-
-    fn has_successor(&self, lookup: Lookup<'_>, tombstone: &CompiledRoute) -> bool {
-        self.routes.candidates(lookup.host, tombstone.path_prefix()).any(|route| route.matcher == tombstone.matcher)
     }
 
     /// Prevents a plain HTTP route from bypassing the access restrictions and limits of an HTTPS route to the same backend, or from
@@ -231,7 +217,7 @@ impl Router {
         let is_http_allowed = |https_route: &CompiledRoute| {
             route.covers(https_route)
                 && if https_route.matches_connection(https_lookup) {
-                    https_route.is_tombstone() || !https_route.protection.needs_credentials()
+                    !https_route.protection.needs_credentials()
                 } else {
                     // The HTTPS route would not match this client's connection. Serving the request over HTTP is then allowed, provided
                     // that the HTTP route has some access restriction too.
@@ -263,19 +249,11 @@ impl Router {
                 .for_each(|https_route| route_selection.add_limits_of(https_route));
             return Ok(());
         }
-        match https_routes
-            .iter()
-            .copied()
-            .filter(|https_route| !is_http_allowed(https_route))
-            .min_by_key(|https_route| https_route.is_tombstone())
-        {
-            // Browsers would remember a redirect for longer than the tombstone of a removed route lasts.
-            Some(https_route) if https_route.is_tombstone() => route_selection.route = https_route.clone(),
-            Some(_) => route_selection.needs_https = true,
-            None => https_routes
-                .iter()
-                .filter(|it| it.matches_connection(https_lookup))
-                .for_each(|it| route_selection.add_limits_of(it)),
+        route_selection.needs_https = !https_routes.iter().all(|https_route| is_http_allowed(https_route));
+        for https_route in https_routes {
+            if !route_selection.needs_https && https_route.matches_connection(https_lookup) {
+                route_selection.add_limits_of(https_route);
+            }
         }
         Ok(())
     }

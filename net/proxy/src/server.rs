@@ -154,8 +154,8 @@ impl Server {
         while let Ok(permit) = self.permits.clone().acquire_owned().await {
             match listener.accept().await {
                 Ok((stream, peer)) => {
-                    let addresses = (peer.ip().to_canonical(), port);
-                    self.state.clients.spawn(self.clone().serve_client(stream, scheme, addresses, permit));
+                    let client = peer.ip().to_canonical();
+                    self.state.clients.spawn(self.clone().serve_client(stream, scheme, client, permit));
                 }
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
@@ -172,13 +172,12 @@ impl Server {
         self: Arc<Self>,
         mut stream: TcpStream,
         scheme: Scheme,
-        mut addresses: (IpAddr, u16),
+        mut client: IpAddr,
         permit: OwnedSemaphorePermit,
     ) -> Option<()> {
         let deadline = Instant::now() + self.state.limits.first_request;
-        if contains_address(&self.state.tables().settings.proxy_protocol_from, addresses.0) {
-            addresses =
-                timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(addresses);
+        if contains_address(&self.state.tables().settings.proxy_protocol_from, client) {
+            client = timeout_at(deadline, proxy_protocol::read_header(&mut stream)).await.ok()?.ok()?.unwrap_or(client);
         }
         let reset_on_abort = ResetOnAbort::default();
         let stream: Box<dyn Stream> = match scheme {
@@ -193,7 +192,7 @@ impl Server {
                 (stream.get_ref().1.alpn_protocol() != Some(ACME_PROTOCOL)).then(|| Box::new(stream))?
             }
         };
-        let connection = Arc::new(Connection::new(self.state.clone(), scheme, addresses, deadline, permit)?);
+        let connection = Arc::new(Connection::new(self.state.clone(), scheme, client, deadline, permit)?);
         let stream = timeout_at(deadline, ClientStream::open(stream, connection.clone())).await.ok()?.ok()?;
         self.serve_requests(stream, &connection, reset_on_abort).await;
         Some(())

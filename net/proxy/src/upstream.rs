@@ -137,6 +137,8 @@ pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
     pub outage: Mutex<Option<Outage>>,
+    /// When a route to this upstream was last added or changed.
+    pub routed_at: Mutex<Option<Instant>>,
     /// The variants of this upstream that connect to the same backend servers with different TLS settings.
     mirrors: Mutex<Vec<Weak<Upstream>>>,
     /// Set if this upstream is a variant of another with its own TLS options: the base upstream, whose servers and request limit it shares,

@@ -17,7 +17,7 @@ use crate::body::RequestBody;
 use crate::client_stream::Stream;
 use crate::incoming::Incoming;
 use crate::interim::InterimRelay;
-use crate::limits::{BUFFER_BYTES, HEADER_BYTES};
+use crate::limits::{BUFFER_BYTES, CANCELLED_STREAMS, HEADER_BYTES};
 use crate::pool::SendFailure;
 
 /// The minimum number of concurrent streams that servers should allow (RFC 9113, section 6.5.2).
@@ -39,6 +39,10 @@ impl Http2Connection {
             .initial_window_size(BUFFER_BYTES)
             // The connection window is large enough for all streams, so that a client that stops reading blocks no other client.
             .initial_connection_window_size(2 * STREAMS_PER_CONNECTION * BUFFER_BYTES)
+            // Clients share this connection, so nothing that one of them causes may close it. Flow control limits the memory.
+            .data_frame_budget(usize::MAX / 2)
+            .max_local_error_reset_streams(None)
+            .max_concurrent_reset_streams(CANCELLED_STREAMS)
             .max_send_buffer_size(BUFFER_BYTES as usize)
             .max_header_list_size(HEADER_BYTES)
             .handshake(stream)

@@ -22,7 +22,7 @@ use crate::connection::Connection;
 use crate::exchange::Exchange;
 use crate::incoming::Incoming;
 use crate::interim::InterimReceiver;
-use crate::limits::{BUFFER_BYTES, HEADER_BYTES, STREAMS};
+use crate::limits::{BUFFER_BYTES, CANCELLED_STREAMS, HEADER_BYTES, SMALL_FRAME_BYTES, STREAMS};
 use crate::{handler, headers};
 
 /// Serves an HTTP/2 connection until it and its streams have ended. Sends GOAWAY when `close_signal` resolves.
@@ -33,8 +33,11 @@ pub(crate) async fn serve(stream: ClientStream, connection: &Arc<Connection>, cl
         .max_header_list_size(HEADER_BYTES)
         .max_send_buffer_size(BUFFER_BYTES as usize)
         .initial_window_size(BUFFER_BYTES)
-        // The connection window is larger than a stream's, so that an upload to a slow task does not block the client's other requests.
-        .initial_connection_window_size(16 * BUFFER_BYTES)
+        // The connection window is large enough for all streams, so that uploads to slow tasks block no other request.
+        .initial_connection_window_size(2 * STREAMS * BUFFER_BYTES)
+        .data_frame_budget(SMALL_FRAME_BYTES)
+        .max_concurrent_reset_streams(CANCELLED_STREAMS)
+        .max_pending_accept_reset_streams(CANCELLED_STREAMS)
         .handshake(stream);
     let Ok(mut session) = handshake.await else { return };
     let mut close_signal = pin!(close_signal.fuse());

@@ -6,7 +6,8 @@ use std::task::{Context, Poll};
 
 use flate2::write::GzEncoder;
 use http::header::{
-    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, TRAILER, VARY,
+    ACCEPT_ENCODING, ACCEPT_RANGES, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH,
+    TRAILER, VARY,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame};
@@ -81,6 +82,15 @@ pub(super) fn apply(
     let encoder = Some(GzEncoder::new(Vec::new(), LEVEL));
     response
         .map(|source_body| ResponseBody::Gzip(Box::new(GzipBody { source: source_body, encoder, needs_flush: false })))
+}
+
+/// Undoes in `If-Match` what [`apply`] did to an `ETag`, because a weak tag never matches there.
+pub(super) fn restore_strong_tags(headers: &mut HeaderMap) {
+    if let Some(tags) = headers.get_mut(IF_MATCH)
+        && let Some(strong_tags) = tags.to_str().ok().and_then(|text| text.replace("W/\"", "\"").try_into().ok())
+    {
+        *tags = strong_tags;
+    }
 }
 
 pub(crate) struct GzipBody {

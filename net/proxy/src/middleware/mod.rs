@@ -210,6 +210,7 @@ pub(crate) async fn run<'a>(
                 None
             }
             Step::Compress(options) => {
+                compress::restore_strong_tags(&mut call.head.headers);
                 let accepts_gzip = compress::is_accepted(options, &call.head.headers);
                 edits.push(ResponseEdit::Compress { options, is_accepted: accepts_gzip });
                 None

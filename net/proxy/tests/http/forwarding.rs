@@ -73,6 +73,20 @@ async fn proxy_delays_a_request_while_the_only_task_of_a_service_is_being_replac
 }
 
 #[tokio::test]
+async fn delayed_request_does_not_pass_a_protection_that_was_added_meanwhile() {
+    let limits = Limits { task_wait: Duration::from_secs(600), ..Limits::default() };
+    let open = || [route("a.test", []), Route { target: target("none"), ..route("b.test", []) }];
+    let proxy = Fixture::with_limits(open(), limits).await;
+    proxy.set_tasks("web", &[]);
+    let mut client = proxy.open(POST).await;
+    check(&proxy.get("b.test", "").await, &["503 Service"]);
+    proxy.set_routes([route("a.test", [skep_routes::Middleware::Allow(vec!["192.0.2.0/24".parse().unwrap()])])]);
+    proxy.set_tasks("web", &[echo("two").await]);
+    let response = read_to_end(&mut client).await;
+    assert!(response.contains("503 Service") || response.contains("403 Forbidden"), "{response}");
+}
+
+#[tokio::test]
 async fn proxy_drains_and_closes_http1_connections_of_removed_task() {
     let proxy = Fixture::new([route("a.test", [])]).await;
     let task = proxy.become_task("web").await;

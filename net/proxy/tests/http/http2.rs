@@ -302,3 +302,145 @@ async fn proxy_drains_and_closes_http2_connection_of_removed_task() {
     assert_eq!(soon(response).await.unwrap().status(), 200);
     read_to_end(&mut server).await;
 }
+
+/// Sends `count` messages of 10 bytes, each in a frame of its own, as far as the receiver's window allows. Returns how many were sent.
+async fn send_small_messages(stream: &mut SendStream<Bytes>, count: usize) -> usize {
+    for sent in 0..count {
+        stream.reserve_capacity(10);
+        let capacity = async {
+            while stream.capacity() < 10 {
+                poll_fn(|context| stream.poll_capacity(context)).await.unwrap().unwrap();
+            }
+        };
+        if tokio::time::timeout(Duration::from_millis(500), capacity).await.is_err() {
+            return sent;
+        }
+        stream.send_data("0123456789".into(), false).unwrap();
+    }
+    count
+}
+
+/// A peer that has none of h2's limits on small frames and resets, so that only the proxy's count.
+async fn tolerant_peers(proxy: &Fixture, listener: TcpListener) -> (Client, Task) {
+    let mut builder = h2::client::Builder::new();
+    builder.data_frame_budget(1 << 40).initial_connection_window_size(1 << 30).max_local_error_reset_streams(None);
+    let (sender, mut driver) = builder.handshake(proxy.open("").await).await.unwrap();
+    let pings = driver.ping_pong().unwrap();
+    tokio::spawn(driver);
+    let (request_sender, requests) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        let mut builder = h2::server::Builder::new();
+        builder
+            .data_frame_budget(1 << 40)
+            .initial_connection_window_size(1 << 30)
+            .max_pending_accept_reset_streams(1 << 20);
+        while let Ok((stream, _)) = listener.accept().await {
+            stream.set_nodelay(true).unwrap();
+            let (mut session, sender) = (builder.handshake(stream).await.unwrap(), request_sender.clone());
+            tokio::spawn(async move {
+                while let Some(Ok(request)) = session.accept().await {
+                    sender.send(request).ok();
+                }
+            });
+        }
+    });
+    (Client(sender, pings), Task(requests))
+}
+
+/// A call that has begun, and must still complete after `disturb`.
+async fn assert_other_call_survives(client: &Client, task: &mut Task, disturb: impl AsyncFnOnce(&mut Task)) {
+    let (response, mut upload) = client.start(grpc());
+    let (mut request, mut reply) = task.next().await;
+    disturb(task).await;
+    upload.send_data("ping".into(), true).unwrap();
+    assert_eq!(read_body(request.body_mut()).await.unwrap(), "ping");
+    reply.send_response(status(200), false).unwrap().send_data("pong".into(), true).unwrap();
+    assert_eq!(read_body(soon(response).await.unwrap().body_mut()).await.unwrap(), "pong");
+}
+
+#[tokio::test]
+async fn small_messages_to_a_busy_task_all_arrive() {
+    let (proxy, _, listener) = h2c_proxy().await;
+    let (client, mut task) = tolerant_peers(&proxy, listener).await;
+    assert_other_call_survives(&client, &mut task, async |task| {
+        let (_response, mut upload) = client.start(grpc());
+        let (mut request, _reply) = task.next().await;
+        let sent = send_small_messages(&mut upload, 30_000).await;
+        assert!(sent > 20_000, "{sent}");
+        upload.send_data(Bytes::new(), true).unwrap();
+        assert_eq!(read_body(request.body_mut()).await.unwrap(), "0123456789".repeat(sent));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn clients_that_stop_reading_small_messages_fail_no_other_call() {
+    let (proxy, _, listener) = h2c_proxy().await;
+    let (client, mut task) = tolerant_peers(&proxy, listener).await;
+    let mut stalled = Vec::new();
+    assert_other_call_survives(&client, &mut task, async |task| {
+        for _ in 0..6 {
+            let response = client.send(grpc(), "");
+            let mut stream = task.next().await.1.send_response(status(200), false).unwrap();
+            send_small_messages(&mut stream, 35_000).await;
+            stalled.push((response, stream));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stalled_uploads_block_no_other_call_of_the_connection() {
+    let (proxy, _, listener) = h2c_proxy().await;
+    let (client, mut task) = tolerant_peers(&proxy, listener).await;
+    let mut stalled = Vec::new();
+    assert_other_call_survives(&client, &mut task, async |task| {
+        for _ in 0..40 {
+            stalled.push((client.send(grpc(), vec![0; 2 << 20]), task.next().await));
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn cancelled_calls_fail_no_other_call() {
+    let (proxy, _, listener) = h2c_proxy().await;
+    let (client, mut task) = tolerant_peers(&proxy, listener).await;
+    assert_other_call_survives(&client, &mut task, async |task| {
+        // The task's messages cross the cancellations.
+        for _ in 0..30 {
+            let (mut calls, mut streams) = (Vec::new(), Vec::new());
+            for _ in 0..90 {
+                calls.push(client.start(grpc()));
+                streams.push(task.next().await.1.send_response(status(200), false).unwrap());
+            }
+            calls.iter_mut().for_each(|(_, upload)| upload.send_reset(Reason::CANCEL));
+            for _ in 0..8 {
+                streams.iter_mut().for_each(|stream| _ = stream.send_data("message".into(), false));
+                tokio::task::yield_now().await;
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn requests_that_are_cancelled_at_once_leave_the_connection_open() {
+    const RST_STREAM: u8 = 3;
+    const PING: u8 = 6;
+    let (proxy, ..) = h2c_proxy().await;
+    let mut bytes = [PREFACE.as_bytes(), &frame(SETTINGS, 0, 0, b"")].concat();
+    for stream in (1..200).step_by(2) {
+        bytes.extend(frame(HEADERS, 5, stream, b"\x82\x86\x84\x01\x06a.test"));
+        bytes.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
+    }
+    bytes.extend(frame(PING, 0, 0, &[0; 8]));
+    let (mut client, mut head) = (proxy.open("").await, [0xff; 9]);
+    write(&mut client, bytes).await;
+    while head[3] != PING {
+        soon(client.read_exact(&mut head)).await.unwrap();
+        assert_ne!(head[3], GOAWAY);
+        soon(client.read_exact(&mut vec![0; u16::from_be_bytes([head[1], head[2]]).into()])).await.unwrap();
+    }
+}

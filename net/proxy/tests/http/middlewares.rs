@@ -1,9 +1,7 @@
 //! Each middleware, through the proxy.
 
 use std::io::Write;
-use std::time::Duration;
 
-use skep_proxy::Limits;
 use skep_routes::{BasicAuth, Cors, ForwardAuth, Headers, Middleware, RateLimit, Redacted, Redirect, Rewrite};
 use tokio::io::AsyncReadExt;
 
@@ -136,6 +134,7 @@ async fn forward_auth_admits_only_after_a_success() {
 async fn compress_middleware_streams_text_responses() {
     let proxy = Fixture::new([route("a.test", [Middleware::Compress])]).await;
     check(&proxy.get("a.test", "Accept-Encoding: gzip\r\n").await, &["!Content-Encoding"]);
+    check(&proxy.get("a.test", "If-Match: W/\"1\", \"2\"\r\n").await, &["if-match=\"1\", \"2\"\n"]);
     let large = format!("a.test/{}", "x".repeat(2000));
     check(&proxy.get(&large, "Accept-Encoding: gzip;q=0\r\n").await, &["!Content-Encoding", "Vary: Accept-Encoding"]);
 
@@ -158,28 +157,4 @@ async fn compress_middleware_streams_text_responses() {
     soon(client.read_to_end(&mut rest)).await.unwrap();
     decoder.write_all(&rest).unwrap();
     assert!(decoder.finish().unwrap() == format!("first{}", "abc".repeat(100_000)).as_bytes());
-}
-
-#[tokio::test]
-async fn proxy_returns_503_for_removed_ip_restricted_route_until_hold_time_expires() {
-    let allow = |network: &str| [Middleware::Allow(vec![network.parse().unwrap()])];
-    for (seconds, status) in [(600, "503 Service"), (0, "200 OK")] {
-        let limits = Limits { removed_route_hold: Duration::from_secs(seconds), ..Limits::default() };
-        let routes = [route("a.test", []), route("a.test/open", []), route("a.test/admin", allow("10.0.0.0/8"))];
-        let proxy = Fixture::with_limits(routes, limits).await;
-        proxy.set_routes([route("a.test", [])]);
-        check(&proxy.get("a.test/admin/users", "").await, &[status]);
-        check(&proxy.get("a.test/open", "").await, &["200 OK"]);
-        // Re-adding the same route without protection is deliberate. A wider route must be as strict as the removed route.
-        for (successor, status) in [
-            (route("a.test/admin", []), "200 OK"),
-            (route("a.test", allow("10.1.0.0/16")), "403 Forbidden"),
-            (route("a.test", allow("127.0.0.0/8")), status),
-        ] {
-            proxy.set_routes([successor]);
-            check(&proxy.get("a.test/admin/users", "").await, &[status]);
-        }
-        proxy.set_routes([]);
-        check(&proxy.get("a.test/admin/users", "").await, &["404 Not"]);
-    }
 }

@@ -161,18 +161,3 @@ async fn route_limits_apply_to_every_path_variant_and_scheme() {
         assert_eq!(response.split(' ').nth(1), Some("413"), "{path}");
     }
 }
-
-#[tokio::test]
-async fn removed_protected_route_does_not_fall_through_to_weaker_route() {
-    let admin = "web;password;;PathPrefix(`/admin/`)";
-    for (remaining, removed, expected) in [
-        (&["web;local;;Host(`a.test`)"][..], admin, "/=200 /admin/=503 /admin=503 /ADMIN/=400"),
-        (&["web;password;;Host(`a.test`)"], admin, "/admin/=401"),
-        (&["web;;;Host(`a.test`)"], "websecure;password;;Host(`a.test`)", "/=503"),
-        (&["web;;;Host(`a.test`)", admin], "web;;;Host(`b.test`)", "/admin/=401 /admin=401"),
-    ] {
-        let proxy = Fixture::new(routers(&[remaining, &[removed]].concat())).await;
-        proxy.set_routes(routers(remaining));
-        assert_statuses(&proxy, expected, removed).await;
-    }
-}

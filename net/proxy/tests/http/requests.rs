@@ -144,7 +144,7 @@ async fn proxy_protocol_is_accepted_only_from_configured_load_balancers() {
         // Meanwhile the proxy sees the first part.
         check(&proxy.send(request).await, &["x-forwarded-for=127.0.0.1\n"]);
         write(&mut stream, [&header[split..], request].concat()).await;
-        check(&read_to_end(&mut stream).await, &["x-forwarded-for=192.0.2.7\n", "x-forwarded-port=81\n"]);
+        check(&read_to_end(&mut stream).await, &["x-forwarded-for=192.0.2.7\n", "x-forwarded-port=80\n"]);
     }
     assert_eq!(proxy.send("PROXY TCP4 nonsense\r\n").await, "");
 }

@@ -231,12 +231,6 @@ def request_trailers(d):
 
 
 @rule
-def forwarded_port(d):
-    is_listener = d.ours == ("443" if d.case.is_tls else "80")
-    return d.is_in("(task|auth).x-forwarded-port") and is_listener and d.case.host.endswith(f":{d.theirs}")
-
-
-@rule
 def websocket_scheme(d):
     return d.is_in("(task|auth).x-forwarded-proto") and (d.theirs, d.ours) in [("ws", "http"), ("wss", "https")]
 
