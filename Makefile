@@ -45,7 +45,7 @@ SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,not
 # Where Debian keeps nft, ipvsadm and mkfs.ext4; a plain `su` leaves it out.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-.PHONY: help compiler xterm deps deps-all deps-bench build client dist sign repository man demo sim sim-managers sim-lineage sim-releases compiled unit e2e test test-all test-vm fuzz check \
+.PHONY: help compiler xterm deps deps-all deps-bench build client dist sign repository man demo sim sim-managers sim-lineage sim-protection sim-releases compiled unit e2e test test-all test-vm fuzz check \
 	test-vagrant audit bench apparmor-profile clean $(PARTS:%=test-all-%)
 .NOTPARALLEL:
 
@@ -112,6 +112,9 @@ sim-managers: ## managers agree through power cuts, partitions, failing disks an
 
 sim-lineage: ## random operator actions lose and mix up no volume data: make sim-lineage SEED=1 SEEDS=500
 	SKEP_LINEAGE_SEED=$(or $(SEED),1) SKEP_LINEAGE_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::lineage::random
+
+sim-protection: ## routes change in every way while strangers send requests: make sim-protection SEED=1 SEEDS=500
+	SKEP_PROTECTION_SEED=$(or $(SEED),1) SKEP_PROTECTION_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::protection::random
 
 sim-releases: ## releases fail at every stage while tasks, nodes and leaders die: make sim-releases SEED=1 SEEDS=500
 	SKEP_RELEASES_SEED=$(or $(SEED),1) SKEP_RELEASES_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::releases::random

@@ -125,6 +125,7 @@ interface Route {
   ServiceID: string;
   Port: number | null;
   Tasks: number;
+  Protection: string;
   TLS: string;
   ExpiresAt: string | null;
   Error: string;

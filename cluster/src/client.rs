@@ -13,6 +13,7 @@ mod volumes;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -52,6 +53,7 @@ use crate::api::{
 };
 use crate::chunking;
 use crate::chunking::Chunked;
+use crate::control::{ROLLBACK_METADATA, WARNING_METADATA};
 use crate::error::Error;
 use crate::model::TunnelEnd;
 use crate::tunnel::{self, OpenError, Tunnel};
@@ -110,6 +112,7 @@ impl From<ClientError> for Error {
 #[derive(Debug, Clone)]
 pub struct Client {
     channel: AgentChannel,
+    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Client {
@@ -140,7 +143,28 @@ impl Client {
         });
         let endpoint = Endpoint::from_static("http://agent");
         let channel = endpoint.connect_with_connector(connector).await.map_err(ClientError::Transport)?;
-        Ok(Self { channel: AgentChannel::new(channel, pid) })
+        Ok(Self { channel: AgentChannel::new(channel, pid), warnings: Arc::default() })
+    }
+
+    /// Takes the leader's warnings about the changes and dry runs since the last call, such as that a route loses its password.
+    pub fn take_warnings(&self) -> Vec<String> {
+        std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn keep_warnings<T>(&self, response: &Response<T>) {
+        let texts = response.metadata().get_all_bin(WARNING_METADATA).iter().filter_map(|text| text.to_bytes().ok());
+        let texts = texts.map(|text| String::from_utf8_lossy(&text).into_owned());
+        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).extend(texts);
+    }
+
+    /// Like [`Self::try_changes`], for the changes of a stack's rollback.
+    ///
+    /// # Errors
+    /// The agent or manager rejects the request.
+    pub async fn try_rollback(&self, request: TryChangesRequest) -> Result<TryChangesResponse, Error> {
+        let mut request = tonic::Request::new(request);
+        request.metadata_mut().insert(ROLLBACK_METADATA, 1.into());
+        Ok(self.control_api_client().try_changes(request).await.inspect(|it| self.keep_warnings(it))?.into_inner())
     }
 
     /// Client for operations on the local node.
@@ -247,7 +271,7 @@ macro_rules! calls {
                 pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
                     Box::pin(async move {
                         check_request_size(stringify!($method), request.encoded_len())?;
-                        self.$service().$method(request).await.map(Response::into_inner).map_err(Error::from)
+                        Ok(self.$service().$method(request).await.inspect(|it| self.keep_warnings(it))?.into_inner())
                     })
                 }
             )*

@@ -14,6 +14,7 @@ const COLUMNS = [
   textColumn("Route", (route) => route.Name, "wide"),
   textColumn("Service", (route) => (route.Port ? `${route.Service}:${route.Port}` : route.Service), "wide"),
   { title: "Tasks", kind: "number", sort: (route) => route.Tasks, text: (route) => (route.Port ? route.Tasks : "–") },
+  textColumn("Protection", (route) => route.Protection, "wide"),
   textColumn("Certificate", (route) => route.TLS),
   {
     title: "Expires",
@@ -44,7 +45,7 @@ export function routeTable(isShown, empty) {
 export function routes() {
   const problems = problemsOfType("route", "certificate");
   const search = filter("Filter routes", () => list.refilter());
-  const list = routeTable((row) => search.matches(row.Name, row.Service, row.TLS, row.Error), "No matching routes.");
+  const list = routeTable((row) => search.matches(row.Name, row.Service, row.Protection, row.TLS, row.Error), "No matching routes.");
   const head = h("div", { class: "head" }, h("h1", {}, "Routes"), search.element);
   const element = h("div", {}, head, problems.element, list.element);
   return { element, update: problems.update, close: list.close, title: "Routes" };

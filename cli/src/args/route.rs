@@ -9,6 +9,8 @@ use crate::parse::proxy;
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
 pub(crate) enum Command {
+    /// Drop the protection that was kept for routes, and serve them as declared
+    Accept(Accept),
     /// Print or rotate the root certificate of the internal CA
     Ca(Ca),
     /// List what would differ if the proxy replaced Traefik
@@ -26,6 +28,15 @@ pub(crate) enum Command {
     Renew(Renew),
     /// Retry failed certificate orders now
     Retry(Retry),
+}
+
+/// `route accept`
+#[derive(Debug, Args)]
+#[command(override_usage = "ROUTE [ROUTE...]")]
+pub(crate) struct Accept {
+    /// Routes as `route ls` names them
+    #[arg(value_name = "ROUTE", required = true)]
+    pub routes: Vec<String>,
 }
 
 /// `route ca`

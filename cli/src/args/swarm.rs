@@ -103,6 +103,9 @@ pub(crate) struct Settings {
     /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
+    /// Encrypt the ingress network, and by default each new overlay network
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub encrypt: Option<bool>,
     /// Specifications of one or more certificate signing endpoints
     #[arg(long, value_name = "external-ca", value_parser = crate::parse::external_ca::parse_optional_external_ca)]
     pub external_ca: Vec<MaybeExternalCa>,

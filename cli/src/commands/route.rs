@@ -15,12 +15,18 @@ use crate::format::human;
 use crate::format::output::{self, List};
 use crate::parse::filter;
 
-/// The width of a route's name in the default table.
+/// The width of a route's name and protection in the default table.
 const NAME_WIDTH: usize = 60;
 
 /// Runs a `route` subcommand.
 pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     match command {
+        Command::Accept(args) => {
+            return context::block_on(async {
+                let swarm = node.engine().swarm().await?;
+                crate::failure::for_each_name_async(&args.routes, async |name| swarm.accept_route(name).await).await
+            });
+        }
         Command::Ca(args) => {
             let pem = context::block_on(async {
                 let swarm = node.engine().swarm().await?;
@@ -97,7 +103,7 @@ fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
 fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     let filters = filter::to_filters(&args.list.filter);
     let route_list =
-        context::block_on(async { Ok(node.engine().swarm().await?.list_and_probe_routes(&filters).await?) })?;
+        context::block_on(async { Ok(node.engine().swarm().await?.list_protected_routes(&filters, true).await?) })?;
     let format = output::non_empty_format(args.list.format.as_deref());
     // A truncated name is of no use to a script.
     let should_truncate = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
@@ -108,11 +114,12 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
             ("SERVICE", "Target"),
             ("TASKS", "Tasks"),
             ("TLS", "TLS"),
+            ("PROTECTION", "Protection"),
             ("EXPIRES", "Expires"),
             ("ERROR", "Error"),
         ],
         extra_columns: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
-        rows: route_list.routes.iter().map(|route| route_row(route, should_truncate, now)).collect(),
+        rows: route_list.routes.iter().map(|it| route_row(&it.route, &it.protection, should_truncate, now)).collect(),
     };
     table.print(format, args.list.quiet.then_some("Route"))?;
     for warning in &route_list.warnings {
@@ -121,9 +128,11 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     Ok(())
 }
 
-fn route_row(route: &ListedRoute, should_truncate: bool, now: Timestamp) -> Value {
+fn route_row(route: &ListedRoute, protection: &str, should_truncate: bool, now: Timestamp) -> Value {
+    let width = if should_truncate { NAME_WIDTH } else { usize::MAX };
     json!({
-        "Route": human::ellipsis(&route.name, if should_truncate { NAME_WIDTH } else { usize::MAX }),
+        "Route": human::ellipsis(&route.name, width),
+        "Protection": human::ellipsis(protection, width),
         "Host": route.host,
         "Service": route.service,
         "Port": route.port.map(|port| port.to_string()).unwrap_or_default(),
@@ -152,7 +161,7 @@ mod tests {
     fn route_table_truncates_names_but_not_errors() {
         let long = "x".repeat(500);
         let route = ListedRoute { name: long.clone(), error: long.clone(), ..ListedRoute::default() };
-        let row = |truncates| route_row(&route, truncates, Timestamp::UNIX_EPOCH);
+        let row = |truncates| route_row(&route, "none", truncates, Timestamp::UNIX_EPOCH);
         assert_eq!(row(true)["Error"], long);
         assert!(row(true)["Route"] != long && row(false)["Route"] == long);
     }

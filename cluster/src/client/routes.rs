@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
+use prost::Message;
+use skep_common::ErrorKind;
 
 use super::volumes::{calls, unwrap_response};
 use super::{Client, MESSAGE_BYTES_MAX};
@@ -10,8 +12,8 @@ use crate::api::route_keys_client::RouteKeysClient;
 use crate::error::Error;
 use crate::proto::routes_client::RoutesClient;
 use crate::proto::{
-    DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest, ImportCertificateResponse,
-    ListRefusedPortsRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest, ListRoutesResponse,
+    AcceptRouteRequest, DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest,
+    ImportCertificateResponse, ListRefusedPortsRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest,
     RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
 };
 
@@ -38,9 +40,29 @@ impl Client {
     ///
     /// # Errors
     /// The leader is unreachable. The kind is `NotSupported` if its release has no routes.
-    pub async fn list_routes(&self) -> Result<ListRoutesResponse, Error> {
+    pub async fn list_routes(&self) -> Result<crate::api::ListRoutesResponse, Error> {
+        Ok(self.list_protected_routes().await?.0)
+    }
+
+    /// Like [`Client::list_routes`], with each route's protection. That is empty if the leader's release does not report it.
+    ///
+    /// # Errors
+    /// As for [`Client::list_routes`].
+    pub async fn list_protected_routes(&self) -> Result<(crate::api::ListRoutesResponse, Vec<String>), Error> {
         let mut client = RoutesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        unwrap_response(client.list_routes(ListRoutesRequest {}).await, "a manager")
+        let list = unwrap_response(client.list_routes(ListRoutesRequest {}).await, "a manager")?;
+        let public_list = Message::decode(list.encode_to_vec().as_slice());
+        let public_list = public_list.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
+        Ok((public_list, list.routes.into_iter().map(|route| route.protection).collect()))
+    }
+
+    /// Serves a route as the specs declare it now, without what the swarm has kept from before.
+    ///
+    /// # Errors
+    /// As for [`Client::list_routes`], or there is no such route.
+    pub async fn accept_route(&self, name: &str) -> Result<(), Error> {
+        let request = AcceptRouteRequest { name: name.to_owned() };
+        unwrap_response(RoutesClient::new(self.channel.clone()).accept_route(request).await, "a manager").map(drop)
     }
 
     /// Connects to the route ports of converged services. Returns an error text for each service ID and port that every task refuses.

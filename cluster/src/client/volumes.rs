@@ -27,7 +27,10 @@ macro_rules! calls {
             /// The leader is unreachable, or refuses. The kind is `NotSupported` if its release has no such call.
             pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
                 let mut client = $client::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-                Box::pin(async move { unwrap_response(client.$method(request).await, "a manager") })
+                Box::pin(async move {
+                    let response = client.$method(request).await;
+                    unwrap_response(response.inspect(|response| self.keep_warnings(response)), "a manager")
+                })
             }
         )*}
     };

@@ -5,17 +5,22 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::{ControlService, refs};
+use super::{ControlService, refs, warnings};
 use crate::api::trial::Change;
 use crate::api::{SetBlobVersionResponse, Trial, TryChangesRequest, TryChangesResponse, UpdateServiceRequest};
 use crate::error::Error;
+use crate::routes::protection::{Cause, Comparison};
 use crate::store::{AllocationLock, MemoryStore, View};
+
+/// The metadata entry that marks the changes of a dry run as those of `stack rollback`.
+pub(crate) const ROLLBACK_METADATA: &str = "skep-rollback";
 
 /// Maximum number of changes in a dry run; more than any plan has.
 const TRIALS_MAX: usize = 10_000;
 
 impl ControlService {
     pub(super) async fn try_changes(&self, request: Request<TryChangesRequest>) -> Result<TryChangesResponse, Error> {
+        let cause = if request.metadata().contains_key(ROLLBACK_METADATA) { Cause::SideEffect } else { Cause::Edit };
         let proposed_changes = request.into_inner().trials;
         if proposed_changes.len() > TRIALS_MAX {
             let message =
@@ -50,6 +55,9 @@ impl ControlService {
             response.refusals.push(trial_result.as_ref().err().map(ToString::to_string).unwrap_or_default());
             response.blobs.push(trial_result.unwrap_or_default());
         }
+        let final_view = dry_run_service.store.view();
+        let comparison = Comparison::new(&mut dry_run_service.route_resolver(), &view, &final_view);
+        warnings::set(comparison.protect(&view, &final_view, cause).1);
         Ok(response)
     }
 

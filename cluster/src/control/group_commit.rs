@@ -11,10 +11,11 @@ use serde::de::DeserializeOwned;
 use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
-use super::{ControlService, idempotency, propose_error_to_api};
+use super::{ControlService, idempotency, propose_error_to_api, warnings};
 use crate::error::Error;
 use crate::proto::store_action::Action;
 use crate::proto::{Object, RequestDone, StoreAction, StoreTransaction, object};
+use crate::routes::protection;
 use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
 /// How often a change is attempted if it conflicts with concurrent writes to the same object.
@@ -164,7 +165,12 @@ impl ControlService {
                 return Decision::Answer(Ok(response));
             }
             match decide(view) {
-                Ok((actions, call_response)) if !actions.is_empty() => {
+                Ok((mut actions, call_response)) if !actions.is_empty() => {
+                    // A dry run compares only its final state.
+                    if self.trial_addresses.is_none() {
+                        let mut resolver = self.committed_routes.lock().unwrap_or_else(PoisonError::into_inner);
+                        warnings::set(protection::guard(&mut resolver, view, &mut actions, self.cause));
+                    }
                     match check_actions_fit_level(self.store.level(), &actions) {
                         Ok(()) => Decision::Change(actions, call_response),
                         Err(error) => Decision::Answer(Err(propose_error_to_api(&error.into()))),

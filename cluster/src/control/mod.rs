@@ -10,6 +10,7 @@ mod container;
 mod converged;
 mod dependencies;
 mod dry_run;
+mod encryption;
 mod events;
 mod group_commit;
 mod idempotency;
@@ -39,6 +40,7 @@ mod updates;
 mod usage;
 mod versions;
 mod volumes;
+mod warnings;
 mod watch;
 
 use std::sync::Arc;
@@ -75,13 +77,16 @@ use crate::inventory::SharedInventory;
 use crate::logs::{LogBroker, Parts};
 use crate::raft::RaftNode;
 use crate::routes::RouteResolver;
+use crate::routes::protection::Cause;
 use crate::store::{AllocationLock, ProposeError, Store, View};
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
 use crate::usage::UsageHub;
 use crate::volumes::driver::StepTransport;
 
+pub(crate) use self::dry_run::ROLLBACK_METADATA;
 pub(crate) use self::idempotency::REQUEST_METADATA;
+pub(crate) use self::warnings::WARNING_METADATA;
 #[cfg(test)]
 pub(crate) use crate::store::runs::list_job_runs;
 #[cfg(test)]
@@ -120,6 +125,10 @@ pub(crate) struct ControlService {
     /// `None` outside a dry run.
     trial_addresses: Option<Arc<std::sync::Mutex<crate::allocator::AddressCache>>>,
     routes: Arc<std::sync::Mutex<RouteResolver>>,
+    /// Resolves only the views of commits, so that each comparison can reuse the result of the one before.
+    committed_routes: Arc<std::sync::Mutex<RouteResolver>>,
+    /// Why this value's commits change routes, if they do.
+    cause: Cause,
     stop: CancellationToken,
 }
 
@@ -152,6 +161,8 @@ impl ControlService {
             allocation_lock: AllocationLock::default(),
             trial_addresses: None,
             routes: Arc::default(),
+            committed_routes: Arc::default(),
+            cause: Cause::default(),
             stop,
         }
     }
@@ -242,7 +253,7 @@ macro_rules! delegate {
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let name = idempotency::IdempotencyKey::from_request(&request);
-                Ok(name.run_with_key(self.$method(request)).await.map(Response::new)?)
+                warnings::respond(name.run_with_key(self.$method(request))).await
             })*
 
             async fn watch_service(

@@ -147,7 +147,9 @@ pub(super) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest)
     spec::check_encoded_size("a network", &requested_spec)?;
     let mut spec = NetworkSpec::from(requested_spec);
     network_spec::check_network(view, &mut spec)?;
-    Ok(Network { id: id.into(), spec, ..Network::default() })
+    let mut network = Network { id: id.into(), spec, ..Network::default() };
+    super::encryption::apply_default(view, &mut network);
+    Ok(network)
 }
 
 fn is_task_live(task: &Task) -> bool {

@@ -8,14 +8,14 @@ use tonic::{Request, Response, Status};
 use super::idempotency::IdempotencyKey;
 use super::volumes::delegate_unary;
 use super::{ControlService, backups, secrets};
-use crate::api::route_settings_server::RouteSettings;
 use crate::certificates::{self, fallback_certificate};
 use crate::error::Error;
 use crate::executor::DnsClient;
 use crate::model::{Blob, BlobKind, OptionSecret, ProxySpec, ServiceSpec, check_may_leave_managers, proxy_node_filter};
+use crate::proto::route_settings_server::RouteSettings;
 use crate::proto::{
-    GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, StoreAction, UpdateClusterResponse,
-    UpdateProxyOptionsRequest,
+    GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, SetEncryptionRequest, SetEncryptionResponse, StoreAction,
+    UpdateClusterResponse, UpdateProxyOptionsRequest,
 };
 use crate::routes::secrets::{find_any_secret, secret_data};
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
@@ -24,6 +24,7 @@ delegate_unary! {
     RouteSettings:
     get_proxy_options(GetProxyOptionsRequest) -> ProxyOptions;
     update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse;
+    set_encryption(SetEncryptionRequest) -> SetEncryptionResponse;
 }
 
 impl ControlService {

@@ -1,5 +1,5 @@
 //! The swarm leader's background loop for stack releases (deployments). It advances each release in progress, probes the release's HTTP
-//! routes, and deletes the release history of removed stacks.
+//! routes, deletes the release history of removed stacks, and ends the protections that were kept for old tasks.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use super::ControlService;
 use crate::error::Error;
 use crate::proto::{Release, ServiceCheck, StoreAction};
 use crate::releases::{Monitor, finished_standbys, history, probe};
+use crate::routes::protection::end_finished_holds;
 use crate::store::View;
 use crate::store::releases::is_active;
 
@@ -123,6 +124,7 @@ impl ReleaseDriver {
             }
         }
         errors.extend(self.control.commit_if_needed(|view| finished_standbys(&self.control, view)).await.err());
+        errors.extend(self.control.commit_if_needed(end_finished_holds).await.err());
         if let Some(error) = errors.first() {
             tracing::warn!(%error, "cannot store the progress of a release; retrying");
             return Some(self.now_ns() + RETRY_NS);

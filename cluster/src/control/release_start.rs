@@ -13,7 +13,8 @@ use crate::api::trial::Change;
 use crate::error::Error;
 use crate::model::ServiceSpec;
 use crate::proto::{
-    CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, StartReleaseRequest, StoreAction, UpdateBlobRequest,
+    CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, ReleaseState, StartReleaseRequest, StoreAction,
+    UpdateBlobRequest,
 };
 use crate::releases::{self, Draft, Monitor, ServiceChange, Start, Validator, step_error};
 use crate::store::{RECORDS_SINCE, View, create, require_min_schema_level};
@@ -75,12 +76,14 @@ impl ControlService {
             self.wait_for_subnets_and_ports(&request).await?;
             previous_view = idempotency::without_key(self.commit_large_blobs(&request)).await?;
         }
+        let cause = releases::cause_of(request.options.as_ref(), ReleaseState::Running);
         let build_actions = |view: &View| {
             let (transaction_draft, release_number) = self.draft_release(view, &request, previous_view.as_deref())?;
             let is_draft_full = transaction_draft.is_full();
             Ok((transaction_draft.into_actions(), (release_number, is_draft_full)))
         };
-        let (release_number, mut has_more_steps) = self.commit_with_allocation_lock(build_actions).await?;
+        let (release_number, mut has_more_steps) =
+            self.with_cause(cause).commit_with_allocation_lock(build_actions).await?;
         while has_more_steps {
             let mut release_monitor =
                 Monitor::new(&find_release(&self.store.view(), &request.stack, release_number)?, 0, true);
@@ -93,7 +96,9 @@ impl ControlService {
     /// Advances the active release (deployment) of `stack` by committing its next steps in one transaction. Returns true if steps remain
     /// that need another transaction.
     pub(super) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
-        self.commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor))).await
+        self.with_cause(monitor.cause)
+            .commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor)))
+            .await
     }
 
     pub(super) fn decide_release_pass(
@@ -168,8 +173,13 @@ impl ControlService {
         for change in blob_changes(request).into_iter().filter(|_| previous_view.is_none()) {
             transaction_draft.apply(self.decide_blob_change(transaction_draft.view(), request, change)?);
         }
-        let release_start =
-            Start { validator: self, request, before: previous_view.unwrap_or(view), changes: services };
+        let release_start = Start {
+            validator: self,
+            request,
+            before: previous_view.unwrap_or(view),
+            changes: services,
+            are_blobs_committed: previous_view.is_some(),
+        };
         release_start.store(&mut transaction_draft).map(|release_number| (transaction_draft, release_number))
     }
 

@@ -4,7 +4,7 @@
 //! read them can still be scaled.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 use itertools::Itertools;
 use skep_routes::{Resolved, Route, RouteSpec};
@@ -13,8 +13,9 @@ use super::ControlService;
 use crate::certificates;
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
+use crate::releases::Draft;
 use crate::routes::errors::NO_INGRESS_NETWORK;
-use crate::routes::regressions::check_no_route_breaks;
+use crate::routes::protection::{Cause, Comparison};
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
 use crate::routes::{RouteResolver, ports_to_open, target_ports};
 use crate::store::View;
@@ -22,6 +23,11 @@ use crate::store::View;
 impl ControlService {
     pub(super) fn route_resolver(&self) -> MutexGuard<'_, RouteResolver> {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// This service, for commits that change routes for this reason.
+    pub(super) fn with_cause(&self, cause: Cause) -> Self {
+        Self { cause, ..self.clone() }
     }
 
     /// Validates the proxy routes of a service that is being created, updated or rolled back, and returns the service ports that the routes
@@ -75,11 +81,17 @@ impl ControlService {
     /// middlewares to each other.
     pub(super) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
         // Skip this check in a dry run, which tries a stack release's services one by one instead of together.
-        if self.trial_addresses.is_some() {
+        if self.trial_addresses.is_some() || !view.reads_traefik_labels() {
             return Ok(());
         }
+        let mut draft = Draft::new(view, self.env.clock.now_ns());
+        draft.put_service(service.clone());
+        Comparison::check_labels(&mut self.route_resolver(), view, draft.view())
+    }
+
+    fn served_and_declared_routes(&self, view: &View) -> [Arc<Resolved>; 2] {
         let mut resolver = self.route_resolver();
-        check_no_route_breaks(view, || [resolver.resolve(view), resolver.resolve_with(view, service)])
+        [resolver.resolve_declared(view), resolver.resolve(view)]
     }
 
     /// Rejects a version of a secret that a route could not use. `excluded_services` lists the services that are about to be updated.
@@ -92,11 +104,11 @@ impl ControlService {
         if secret.kind != BlobKind::Secret {
             return Ok(());
         }
-        let resolved_routes = self.route_resolver().resolve(view);
+        let tables = self.served_and_declared_routes(view);
         let mut checked_uses = BTreeSet::new();
-        for (service, route) in resolved_routes
-            .services
+        for (service, route) in tables
             .iter()
+            .flat_map(|table| &table.services)
             .flat_map(|routed_service| routed_service.routes.iter().map(move |route| (routed_service, route)))
         {
             for (_, mut secret_use) in secret_uses(route).filter(|(name, _)| *name == secret.name()) {
@@ -124,8 +136,8 @@ impl ControlService {
             return Ok(());
         }
         let name = secret.name();
-        let resolved_routes = self.route_resolver().resolve(view);
-        let serving_services = resolved_routes.services.iter().filter(|candidate_service| {
+        let tables = self.served_and_declared_routes(view);
+        let serving_services = tables.iter().flat_map(|table| &table.services).filter(|candidate_service| {
             candidate_service.routes.iter().flat_map(secret_uses).any(|secret_reference| secret_reference.0 == name)
         });
         let updating_services = view
@@ -148,7 +160,8 @@ impl ControlService {
             return Ok(());
         }
         Err(Error::in_use(format!(
-            "secret '{name}' is in use by the routes of {using_services}: free it by `service update --route-rm` or `service rm`"
+            "secret '{name}' is in use by the routes of {using_services}: free it by `service update --route-rm` or `service rm`, or by \
+             `route accept` if `route ls` says that it is only kept"
         )))
     }
 }

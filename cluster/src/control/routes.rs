@@ -13,12 +13,14 @@ use crate::error::Error;
 use crate::model::{Node, ROUTES_SINCE, proxy_node_filter};
 use crate::proto::routes_server::Routes;
 use crate::proto::{
-    GetRouteCaRequest, GetRouteCaResponse, ListRefusedPortsRequest, ListRefusedPortsResponse, ListRoutesRequest,
-    ListRoutesResponse, RetryCertificateRequest, RetryCertificateResponse, RouteStatus,
+    AcceptRouteRequest, AcceptRouteResponse, GetRouteCaRequest, GetRouteCaResponse, ListRefusedPortsRequest,
+    ListRefusedPortsResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest, RetryCertificateResponse,
+    RouteStatus,
 };
 use crate::releases::probe;
 use crate::routes::errors::{configuration_errors, count_backends};
 use crate::routes::parse_declaration;
+use crate::routes::protection::describe_hold;
 use crate::store::{ServiceGroup, View, require_min_schema_level};
 
 /// How many nodes or services a warning names.
@@ -42,6 +44,33 @@ impl Routes for ControlService {
         let (view, ids) = (self.read_linearizable_view().await?, request.into_inner().service_ids);
         let ports = probe::refused_ports(&self.logs, self.env.clock.as_ref(), &view, &ids).await;
         Ok(Response::new(ListRefusedPortsResponse { ports }))
+    }
+
+    async fn accept_route(
+        &self,
+        request: Request<AcceptRouteRequest>,
+    ) -> Result<Response<AcceptRouteResponse>, Status> {
+        let name = &request.get_ref().name;
+        let forget = |view: &View| {
+            let (table, mut memories) = (self.route_resolver().resolve(view), view.route_memories());
+            let has_route = |service: &&ServiceRoutes| service.routes.iter().any(|it| it.matcher.to_string() == *name);
+            let services = table.services.iter().filter(has_route).collect_vec();
+            if services.is_empty() {
+                return Err(Error::not_found(format!("no such route: {name}: see `skep route ls --no-trunc`")));
+            }
+            for service in services {
+                let memory = memories.entry(service.service_id.clone()).or_default();
+                let count = memory.holds.len();
+                memory.holds.retain(|hold| hold.region.to_string() != *name || hold.route.error.is_some());
+                if memory.holds.len() == count {
+                    memory.bindings.clear();
+                    memory.holds.retain(|hold| hold.route.error.is_none());
+                }
+            }
+            Ok((view.put_route_memories(&memories), ()))
+        };
+        self.decide_and_commit(forget).await?;
+        Ok(Response::new(AcceptRouteResponse {}))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
@@ -100,6 +129,9 @@ fn list_routes(view: &View, resolved_routes: &Resolved, now_ns: i64) -> ListRout
             vec!["the proxy is off, so no route is served: turn it on with `skep swarm update --proxy on`".to_owned()]
         }
     };
+    let memories = view.route_memories();
+    let holds = memories.values().flat_map(|memory| &memory.holds).filter(|hold| hold.route.error.is_none());
+    warnings.extend(holds.map(|hold| describe_hold(view, hold)).unique());
     warnings.extend(newer_options_warning(view, resolved_routes));
     warnings.extend(unread_labels_warning(view));
     warnings.extend(crate::certificates::fallback_warning(view, now_ns));
@@ -159,6 +191,10 @@ fn route_status(view: &View, service: &ServiceRoutes, route: &Route, now_ns: i64
         expires_at_ns: certificate.expires_at_ns,
         error: errors.filter(|error| !error.is_empty()).join("; "),
         from_labels: route.matcher.priority.is_some(),
+        protection: match route.protection() {
+            checks if !checks.is_empty() || route.error.is_some() => checks.to_string(),
+            _ => "none".to_owned(),
+        },
     }
 }
 

@@ -26,6 +26,7 @@ use crate::model::{
     LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
     Service, ServiceSpec, Task,
 };
+use crate::routes::protection::Cause;
 use crate::store::runs::list_job_runs;
 use crate::store::{View, create, update};
 
@@ -41,7 +42,8 @@ impl ControlService {
         let requested_spec = spec::parse_service_spec(requested_spec)?;
         self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
         let service_id = self.env.chance.id();
-        let pending_commit = self.commit_with_allocation_lock(|view| {
+        let editor = self.with_cause(Cause::Edit);
+        let pending_commit = editor.commit_with_allocation_lock(|view| {
             let mut new_spec = requested_spec.clone();
             let now_ns = self.env.clock.now_ns();
             let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
@@ -82,10 +84,16 @@ impl ControlService {
         let new_spec = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"));
         let new_spec = new_spec.and_then(spec::parse_service_spec);
         let stored_service = refs::resolve_service(&self.store.view(), &request.r#ref);
+        let cause = match &stored_service {
+            _ if !request.rollback && !request.abort => Cause::Edit,
+            Ok(service) if service.phase() != Phase::Idle && !service.has_rollback_status() => Cause::Undo,
+            _ => Cause::SideEffect,
+        };
         if let (Ok(new_spec), Ok(stored_service)) = (&new_spec, stored_service) {
             self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored_service.id)).await;
         }
         let service_id = self
+            .with_cause(cause)
             .commit_with_allocation_lock(|view| {
                 let stored_service = refs::resolve_service(view, &request.r#ref)?;
                 check_spec_is_current(&stored_service, request.version)?;

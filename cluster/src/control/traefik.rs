@@ -12,7 +12,8 @@ use crate::api::{
 };
 use crate::error::Error;
 use crate::routes::context::base_context;
-use crate::routes::regressions::find_regressions;
+use crate::routes::import::find_regressions;
+use crate::routes::protection::Cause;
 use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
 
 const CONFIG_BYTES_MAX: usize = 1 << 20;
@@ -64,7 +65,7 @@ impl ControlService {
                 .map_or_else(|| remove_record::<TraefikConfig>(""), |it| view.put_record("", it.clone()));
             Ok((Vec::from_iter(should_store.then_some(store_action)), (should_store, regressions)))
         };
-        let (should_store, regressions) = self.decide_and_commit(plan_update).await?;
+        let (should_store, regressions) = self.with_cause(Cause::Edit).decide_and_commit(plan_update).await?;
         Ok(SetTraefikConfigResponse { is_stored: should_store, regressions })
     }
 }

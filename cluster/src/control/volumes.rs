@@ -31,7 +31,7 @@ macro_rules! delegate_unary {
         impl $service for ControlService {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let key = IdempotencyKey::from_request(&request);
-                Ok(key.run_with_key(self.$method(request.into_inner())).await.map(Response::new)?)
+                super::warnings::respond(key.run_with_key(self.$method(request.into_inner()))).await
             })*
         }
     };

@@ -50,7 +50,15 @@ pub struct Network {
 }
 
 /// The driver option that encrypts an overlay's traffic between nodes.
-const ENCRYPTED: &str = "encrypted";
+pub(crate) const ENCRYPTED: &str = "encrypted";
+
+/// Whether this is an IPv4 address outside the ranges of private networks and VPNs.
+pub fn has_public_address(address: &str) -> bool {
+    address.parse().is_ok_and(|address: std::net::Ipv4Addr| {
+        let is_shared = matches!(address.octets(), [100, 64..=127, ..] | [198, 18 | 19, ..]);
+        !(address.is_private() || address.is_loopback() || address.is_link_local() || is_shared)
+    })
+}
 
 /// Whether an overlay with these driver options is encrypted: the option needs no value.
 ///

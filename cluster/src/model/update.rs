@@ -83,6 +83,12 @@ impl UpdateStatus {
     }
 }
 
+impl super::ServiceSpec {
+    pub(crate) fn starts_first(&self) -> bool {
+        self.update.is_some_and(|config| config.order == UpdateOrder::StartFirst)
+    }
+}
+
 impl Service {
     pub(crate) fn update_details(&self) -> Option<&UpdateDetails> {
         self.update_status.as_ref().map(|status| &status.details)
@@ -96,7 +102,9 @@ impl Service {
     /// The phase of the service's update, as committed.
     pub fn phase(&self) -> Phase {
         let build_active_phase = |rollback| {
-            let sequential_config = || UpdateConfig { parallelism: 1, ..UpdateConfig::default() };
+            let starts_first = rollback && self.update_details().is_some_and(|details| details.starts_first);
+            let order = if starts_first { UpdateOrder::StartFirst } else { UpdateOrder::default() };
+            let sequential_config = || UpdateConfig { parallelism: 1, order, ..UpdateConfig::default() };
             let config = if rollback { self.spec.rollback } else { self.spec.update };
             Phase::Active { config: config.unwrap_or_else(sequential_config), rollback }
         };

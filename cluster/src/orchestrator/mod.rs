@@ -35,6 +35,7 @@ use self::order::StartOrder;
 use crate::model::{Mode, Service, ServiceId, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
 use crate::proto::StoreAction;
 use crate::reconciler::{Decision, IdSource, Reconciler};
+use crate::routes::{RouteResolver, protection};
 use crate::store::{ChangeReader, View, update as store_update};
 use crate::timing::Timing;
 use capacity::OverCapacity;
@@ -107,6 +108,10 @@ impl Reconciler for Orchestrator {
                 self.held.insert(id.clone());
             }
             reconcile_service(&context, service, &start_order, id_source, &mut service_decision);
+            for actions in &mut service_decision.changes {
+                // The only spec that the orchestrator writes is that of an automatic rollback.
+                protection::guard(&mut RouteResolver::default(), view, actions, protection::Cause::Undo);
+            }
             self.attention.record_decision(id, &service_decision);
             decision.merge_decision(service_decision);
         }

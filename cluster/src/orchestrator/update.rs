@@ -300,6 +300,7 @@ pub(super) fn start_automatic_rollback(
     failed_task_id: Option<String>,
 ) -> Service {
     let previous_spec = service.previous_spec.take().unwrap_or_default();
+    let starts_first = service.spec.starts_first() && context.view.is_in_atomic_release(&service);
     service.spec = previous_spec.clone();
     let dropped_note =
         drop_reassigned_endpoints(context.view, &mut service) + &roll_back_routes(context.view, &mut service);
@@ -313,7 +314,12 @@ pub(super) fn start_automatic_rollback(
         started_at_ns: context.now_ns,
         since_version: service.spec_version,
         message: format!("update rolled back {cause}"),
-        details: UpdateDetails { failed_task_id, rollback_cause: Some(cause), ..UpdateDetails::default() },
+        details: UpdateDetails {
+            failed_task_id,
+            rollback_cause: Some(cause),
+            starts_first,
+            ..UpdateDetails::default()
+        },
         ..UpdateStatus::default()
     });
     service

@@ -84,6 +84,7 @@ kinds! {
     NodeDown "node-down", 120, None, "a node that is not drained does not answer";
     NodeNetwork "node-network", 120, None, "a node cannot set up its networks";
     Tunnel "tunnel", 120, None, "a node does not answer through the overlay's tunnel";
+    Unencrypted "unencrypted", 300, None, "an overlay's traffic goes between public addresses in plain text";
     Disk "disk", 0, Some((90, Unit::Percent)), "a node's disk is nearly full, or does not work";
     Clock "clock", 120, Some((30, Unit::Seconds)), "a node's clock differs from the others";
     LoopStalled "loop-stalled", 0, None, "a part of a node's agent makes no progress";

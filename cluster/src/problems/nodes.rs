@@ -9,7 +9,7 @@ use skep_common::human;
 use super::{Context, Evaluation, Kind, Object, describe_duration, list_names};
 use crate::api::{FilesystemUsage, NodeHealth};
 use crate::ca::longest_certificate_validity;
-use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
+use crate::model::{DATA_PATH_PORT_DEFAULT, ENCRYPTED, Node, NodeAvailability, NodeState, has_public_address};
 
 /// The kinds of problems that only a node's health report can resolve.
 const REPORTED_KINDS: [Kind; 7] = [
@@ -46,7 +46,32 @@ impl<'a> Context<'a> {
     }
 }
 
+/// Reports the overlays that are unencrypted without the user having said so.
+fn check_encryption(context: Context<'_>, evaluation: &mut Evaluation) {
+    let is_public = |node: &Node| node.data_path().is_some_and(has_public_address);
+    if !context.members().any(is_public) {
+        return;
+    }
+    let networks = context.view.networks().values().filter(|network| {
+        let nodes = || context.view.nodes_of_network(&network.id).filter(|node| !node.has_left());
+        !network.spec.driver_options.contains_key(ENCRYPTED)
+            && nodes().nth(1).is_some()
+            && nodes().any(|node| is_public(node))
+    });
+    let names = Vec::from_iter(networks.map(|network| network.name()));
+    if !names.is_empty() {
+        let cause = format!(
+            "nodes have public addresses, and the traffic of {} between them is not encrypted",
+            list_names(names)
+        );
+        let remedy = "run `skep swarm update --encrypt`, and create the other networks again; if the path is private, use \
+                      `--encrypt=false` and `--opt encrypted=false`";
+        evaluation.add(Kind::Unencrypted, Object::swarm(), cause, remedy);
+    }
+}
+
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
+    check_encryption(context, evaluation);
     let (mut unreported_nodes, mut outdated_nodes) = (Vec::new(), Vec::new());
     for node in context.members() {
         let report = context.reports.nodes.get(&node.id).filter(|_| !node.is_down());

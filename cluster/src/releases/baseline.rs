@@ -1,101 +1,123 @@
-//! Records the last good state of a stack, to which an atomic release returns.
-
-use std::collections::BTreeMap;
+//! Records what serves when a release begins, which is the state to which an atomic release returns.
 
 use prost::Message;
 use skep_routes::route_name;
 
+use super::handover::copy_traefik_labels;
 use super::specs::{self, container_fingerprint, replicas_fingerprint};
 use super::{history, live_service};
-use crate::api::{
-    MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleasePlan,
-};
-use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
+use crate::api::{MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleasePlan};
+use crate::model::{Dependency, DependencyCondition, Mode, Phase, Service, ServiceSpec, SlotState, Task};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
 use crate::store::{AdmissionState, View};
 
-/// The maximum number of spec fingerprints in a service's rollback baseline, so that a long series of failed releases cannot grow it
-/// without bound.
-const FINGERPRINTS_MAX: usize = 24;
 /// The fingerprint of a service that does not exist.
 const ABSENT: Vec<u8> = Vec::new();
 /// Marks the entry in a rollback baseline's `fingerprints` that lists a service's protective settings. The prefix is followed by one hash
-/// for each proxy route, each backup policy, and each of `single` and `volume_affinity` that is enabled.
+/// for each proxy route, the Traefik labels, each backup policy, and each of `single` and `volume_affinity` that is enabled.
 const PROTECTIONS: &[u8] = b"protections:";
 const SINGLE: &[u8] = b"single";
 const VOLUME_AFFINITY: &[u8] = b"volume affinity";
 
-/// Captures the state that a release starting in `view` would roll back to. This baseline is inherited from a failed or unfinished
-/// predecessor, except for what was changed by hand since.
+/// Captures the state that a release starting in `view` would roll back to.
 pub(super) fn capture(view: &View, release: &Release, plan: &ReleasePlan, now_ns: i64) -> ReleaseBaseline {
-    let stored_baseline = history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).ok();
-    // A stack whose first release did not succeed may still be in use, so it must not be rolled back to an empty stack.
-    let inherited_baseline = stored_baseline
-        .filter(|previous_baseline| {
-            previous_baseline.services.iter().any(|baseline_entry| baseline_entry.service.is_some())
-        })
-        .unwrap_or_default();
-    let mut services: BTreeMap<_, _> = inherited_baseline
-        .services
-        .into_iter()
-        .filter_map(|baseline_entry| Some((baseline_entry.name.clone(), inherit(view, baseline_entry)?)))
-        .collect();
+    let earlier =
+        history::read_message::<ReleaseBaseline>(view, &history::baseline_key(&release.stack)).unwrap_or_default();
+    let mut services = Vec::new();
     for (entry, step) in release.services.iter().zip(&plan.steps).filter(|(entry, _)| !entry.is_external) {
         let current_service = live_service(view, &entry.service_id);
-        let baseline_entry = services.entry(entry.name.clone()).or_insert_with(|| match &current_service {
-            Some(service) => save_service(view, service, entry.action(), now_ns),
-            None => ReleaseBaselineService { name: entry.name.clone(), ..ReleaseBaselineService::default() },
+        let saved =
+            current_service.as_ref().and_then(|service| save_service(view, service, &earlier, entry.action(), now_ns));
+        let mut baseline_entry = saved.unwrap_or_else(|| ReleaseBaselineService {
+            name: entry.name.clone(),
+            ..ReleaseBaselineService::default()
         });
-        add_fingerprints(baseline_entry, current_service.as_ref().map(|service| &service.spec));
+        add_fingerprints(&mut baseline_entry, current_service.as_ref().map(|service| &service.spec));
         if entry.action() != ReleaseAction::Keep {
-            add_fingerprints(baseline_entry, step.spec.clone().map(ServiceSpec::from).as_ref());
+            add_fingerprints(&mut baseline_entry, step.spec.clone().map(ServiceSpec::from).as_ref());
         }
+        services.push(baseline_entry);
     }
-    ReleaseBaseline {
-        services: services.into_values().collect(),
-        blobs: save_blobs(view, release, &inherited_baseline.blobs),
+    let blobs =
+        release.blobs.iter().filter_map(|blob| Some(specs::current_version(view.blobs().get(blob.id.as_str())?)));
+    ReleaseBaseline { services, blobs: blobs.collect() }
+}
+
+/// The spec that a service had before a failed or unfinished predecessor; `None` if it did not exist.
+fn earlier_spec(earlier: &ReleaseBaseline, entry: &ReleaseBaselineService, service: &Service) -> Option<ServiceSpec> {
+    let mut spec = saved_service(entry, Some(service))?.spec;
+    for reference in specs::pinned_references(&mut spec).filter(|reference| reference.version == 0) {
+        reference.version =
+            earlier.blobs.iter().find(|blob| blob.id == reference.blob_id).map_or(0, |blob| blob.version);
     }
+    Some(spec)
 }
 
-fn save_blobs(view: &View, release: &Release, inherited_versions: &[ReleaseBlob]) -> Vec<ReleaseBlob> {
-    let deployed_versions = view.latest_release(&release.stack).map_or(&[][..], |previous| &previous.blobs);
-    let select_version = |blob: &ReleaseBlob| {
-        let live_version = specs::current_version(view.blobs().get(blob.id.as_str())?);
-        let saved_version = inherited_versions
-            .iter()
-            .find(|saved_version| saved_version.id == blob.id && deployed_versions.contains(&live_version));
-        Some(saved_version.cloned().unwrap_or(live_version))
+/// The spec that the service's serving tasks have. If they differ, it is the older one.
+fn serving_spec(view: &View, service: &Service, older_specs: &[&ServiceSpec], now_ns: i64) -> Option<ServiceSpec> {
+    let tasks = Vec::from_iter(view.tasks_of_service(&service.id).map(AsRef::as_ref));
+    let is_serving = |task: &&Task| {
+        let slot_tasks = Vec::from_iter(tasks.iter().copied().filter(|other| other.task_slot() == task.task_slot()));
+        task.is_running_as_desired() && SlotState::of(task, &slot_tasks, now_ns).is_serving()
     };
-    release.blobs.iter().filter_map(select_version).collect()
-}
-
-fn inherit(view: &View, baseline_entry: ReleaseBaselineService) -> Option<ReleaseBaselineService> {
-    let current_service = service_named(view, &baseline_entry.name);
-    let can_restore_service =
-        !baseline_entry.was_never_good && (current_service.is_some() || baseline_entry.service.is_some());
-    let service = saved_service(&baseline_entry, current_service).map(Into::into);
-    (can_restore_service && !was_changed_by_hand(&baseline_entry, current_service))
-        .then_some(ReleaseBaselineService { service, ..baseline_entry })
-}
-
-fn save_service(view: &View, service: &Service, action: ReleaseAction, now_ns: i64) -> ReleaseBaselineService {
-    let spec = match view.admission(service) {
-        _ if action == ReleaseAction::Keep => service.spec.clone(),
-        AdmissionState::Withheld => view.admitted_service(service).spec.clone(),
-        _ => {
-            let before_update = service.with_pre_update_spec(view.has_failed_update(service, now_ns));
-            before_update.as_ref().unwrap_or(service).spec.clone()
-        }
+    let (outdated, current): (Vec<&Task>, Vec<&Task>) =
+        tasks.iter().partition(|task| view.is_task_outdated(service, task));
+    // An update that has completed leaves outdated tasks only on nodes that take no new ones.
+    let is_updated = service.phase() == Phase::Idle && view.admission(service) != AdmissionState::Withheld;
+    let is_current = current.iter().any(is_serving);
+    let outdated = Vec::from_iter(outdated.into_iter().filter(is_serving).filter(|_| !(is_updated && is_current)));
+    let has_tasks = |spec: &&ServiceSpec| {
+        let candidate = Service { spec: ServiceSpec::clone(spec), ..service.clone() };
+        outdated.iter().any(|task| !view.is_task_outdated(&candidate, task))
     };
+    older_specs.iter().copied().find(has_tasks).or(is_current.then_some(&service.spec)).cloned()
+}
+
+/// `None` for a service that a failed predecessor has added to a working stack, and that has not served.
+fn save_service(
+    view: &View,
+    service: &Service,
+    earlier: &ReleaseBaseline,
+    action: ReleaseAction,
+    now_ns: i64,
+) -> Option<ReleaseBaselineService> {
     let name = service.name().to_owned();
+    let earlier_entry = earlier
+        .services
+        .iter()
+        .find(|it| it.name == name && !it.was_never_good && !was_changed_by_hand(it, Some(service)));
+    let earlier_spec = earlier_entry.and_then(|entry| earlier_spec(earlier, entry, service));
+    let is_new =
+        earlier_entry.is_some_and(|it| it.service.is_none()) && earlier.services.iter().any(|it| it.service.is_some());
     let completion_dependency = Dependency { service: name.clone(), condition: DependencyCondition::Completed.into() };
-    // Exclude a one-time job that has not completed from the rollback baseline. A rollback treats every job that it restores as completed.
-    let was_never_good = super::is_held(view, service)
+    // A rollback treats every job that it restores as completed, so it cannot restore one that has not.
+    let is_unproven = super::is_held(view, service)
         || service.is_one_time_job()
             && !matches!(check_dependency(view, &completion_dependency, ANY_VERSION), Condition::Met);
+    let was_never_good = is_unproven && earlier_spec.is_none();
+    let before_update = match view.admission(service) {
+        AdmissionState::Withheld => Some(view.admitted_service(service).spec.clone()),
+        _ => service.with_pre_update_spec(view.has_failed_update(service, now_ns)).map(|it| it.spec),
+    };
+    let older_specs = Vec::from_iter(earlier_spec.iter().chain(&before_update).chain(&service.previous_spec));
+    let is_idle = !is_unproven && (service.spec.mode.is_job() || service.spec.mode == Mode::Replicated(0));
+    let spec = match serving_spec(view, service, &older_specs, now_ns) {
+        _ if is_idle => service.spec.clone(),
+        Some(spec) if !service.spec.mode.is_job() => spec,
+        _ if is_new => return None,
+        // Nothing serves, so the last spec that did is the best one.
+        _ => earlier_spec
+            .or(before_update.filter(|_| action != ReleaseAction::Keep))
+            .unwrap_or_else(|| service.spec.clone()),
+    };
     let service_snapshot =
         with_volumes_of(service, Service { spec: specs::following_current_versions(view, spec), ..Service::default() });
-    ReleaseBaselineService { name, service: Some(service_snapshot.into()), fingerprints: Vec::new(), was_never_good }
+    Some(ReleaseBaselineService {
+        name,
+        service: Some(service_snapshot.into()),
+        fingerprints: Vec::new(),
+        was_never_good,
+    })
 }
 
 /// Returns `service` with the volume placement state of `source`, such as which nodes hold its volumes.
@@ -115,7 +137,6 @@ fn add_fingerprints(baseline_entry: &mut ReleaseBaselineService, spec: Option<&S
     });
     baseline_entry.fingerprints.retain(|known_fingerprint| !new_fingerprints.contains(known_fingerprint));
     baseline_entry.fingerprints.splice(0..0, new_fingerprints);
-    baseline_entry.fingerprints.truncate(FINGERPRINTS_MAX);
 }
 
 /// Finds a service by name, unless it is being removed. Rollback baselines use names because one release can remove a service and the next
@@ -156,10 +177,17 @@ fn protections_fingerprint(spec: &ServiceSpec) -> Vec<u8> {
     setting_hashes.extend(spec.backups.iter().flat_map(|policy| specs::hash(&policy.encode_to_vec())));
     let flags = [spec.task.single.then_some(SINGLE), spec.volume_affinity.then_some(VOLUME_AFFINITY)];
     setting_hashes.extend(flags.into_iter().flatten().flat_map(specs::hash));
+    setting_hashes.extend(specs::hash(&traefik_labels(spec)));
     setting_hashes
 }
 
-/// Copies the routes, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so
+fn traefik_labels(spec: &ServiceSpec) -> Vec<u8> {
+    let mut only_labels = ServiceSpec::default();
+    copy_traefik_labels(spec, &mut only_labels);
+    only_labels.annotations.encode_to_vec()
+}
+
+/// Copies the routes, Traefik labels, backup policies and protective flags that were added outside any release from `current_spec` to `target_spec`, so
 /// that a rollback keeps them.
 fn keep_added_protections(
     baseline_entry: &ReleaseBaselineService,
@@ -175,6 +203,9 @@ fn keep_added_protections(
     for route in current_spec.routes.iter().filter(|route| added_outside_release(route.as_bytes())) {
         target_spec.routes.retain(|old| route_name(old).ok() != route_name(route).ok());
         target_spec.routes.push(route.clone());
+    }
+    if current_spec.has_traefik_labels() && added_outside_release(&traefik_labels(current_spec)) {
+        copy_traefik_labels(current_spec, target_spec);
     }
     for policy in current_spec.backups.iter().filter(|policy| added_outside_release(&policy.encode_to_vec())) {
         if target_spec.task.container.mounts.iter().any(|mount| mount.source == policy.volume) {

@@ -57,7 +57,7 @@ impl Draft {
         }
     }
 
-    pub(super) fn put_service(&mut self, service: Service) {
+    pub(crate) fn put_service(&mut self, service: Service) {
         let service_exists = self.view.services().contains_key(&service.id);
         self.apply([if service_exists { update(service) } else { create(service) }]);
     }

@@ -95,7 +95,7 @@ fn is_traefik_label(key: &str) -> bool {
     ["traefik.", "skep.routers.", "skep.services."].iter().any(|prefix| key.starts_with(prefix))
 }
 
-fn copy_traefik_labels(from: &ServiceSpec, to: &mut ServiceSpec) {
+pub(super) fn copy_traefik_labels(from: &ServiceSpec, to: &mut ServiceSpec) {
     to.annotations.labels.retain(|key, _| !is_traefik_label(key));
     to.annotations.labels.extend(from.annotations.labels.clone().into_iter().filter(|(key, _)| is_traefik_label(key)));
 }

@@ -8,6 +8,7 @@ mod dependencies;
 mod draft;
 mod handover;
 pub(crate) mod history;
+mod in_place;
 mod monitor;
 mod needs;
 mod pass;
@@ -32,7 +33,8 @@ pub(crate) use self::pass::advance;
 pub(crate) use self::start::{ServiceChange, Start, step_error};
 use crate::error::Error;
 use crate::model::{Service, ServiceSpec};
-use crate::proto::{ReleaseBlob, StoreAction};
+use crate::proto::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};
+use crate::routes::protection::Cause;
 use crate::store::{AdmissionState, View};
 
 /// Gives a stack deploy access to the control API's validation, so that its changes to services, secrets and configs are checked like
@@ -62,6 +64,15 @@ pub(crate) trait Validator {
     fn resolve_routes(&self, view: &View) -> Arc<Resolved>;
 
     fn new_id(&self) -> String;
+}
+
+/// Why the commits of a release in this state change routes.
+pub(crate) fn cause_of(options: Option<&ReleaseOptions>, state: ReleaseState) -> Cause {
+    match options.map_or(0, |options| options.rollback_to) {
+        _ if state == ReleaseState::RollingBack => Cause::Undo,
+        0 => Cause::Edit,
+        _ => Cause::SideEffect,
+    }
 }
 
 /// Returns the service with this ID, or `None` if it does not exist or is pending deletion.

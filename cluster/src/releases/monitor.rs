@@ -12,9 +12,12 @@ use super::history;
 use crate::api::{Release, ReleasePlan, ReleaseState, ServiceCheck, ServiceOutcome};
 use crate::error::Error;
 use crate::model::{Service, StallTimer};
+use crate::routes::protection::Cause;
 use crate::store::View;
 
 const PROBE_INTERVAL_NS: i64 = SECOND_NS;
+/// After this many probes without an answer, a service counts as converged, with a warning.
+const INCONCLUSIVE_MAX: usize = 10;
 
 #[derive(Default)]
 struct Probe {
@@ -24,6 +27,7 @@ struct Probe {
     is_pending: bool,
     /// The route probe's last result, and when it was recorded.
     result: Option<(ServiceCheck, i64)>,
+    inconclusive_count: usize,
 }
 
 /// A service's ID and spec version.
@@ -33,6 +37,7 @@ type ProbeKey = (String, u64);
 pub(crate) struct Monitor {
     release_id: String,
     state: ReleaseState,
+    pub(crate) cause: Cause,
     plan: Option<Arc<ReleasePlan>>,
     now_ns: i64,
     pub(super) elapsed_ns: i64,
@@ -50,6 +55,7 @@ impl Monitor {
         Self {
             release_id: release.id.clone(),
             state: release.state(),
+            cause: super::cause_of(release.options.as_ref(), release.state()),
             now_ns,
             elapsed_ns: release.elapsed_ns,
             probes: probes_routes.then(BTreeMap::new),
@@ -135,9 +141,15 @@ impl Monitor {
         self.probes.iter_mut().flatten().filter_map(|(key, probe)| Some((key.clone(), probe.request.take()?))).collect()
     }
 
-    pub(crate) fn record_probe(&mut self, key: &ProbeKey, result: ServiceCheck, now_ns: i64) {
+    pub(crate) fn record_probe(&mut self, key: &ProbeKey, mut result: ServiceCheck, now_ns: i64) {
         if let Some(probe) = self.probes.as_mut().and_then(|probes| probes.get_mut(key)) {
-            *probe = Probe { result: Some((result, now_ns)), ..Probe::default() };
+            let has_warning = result.detail.as_ref().is_some_and(|detail| !detail.cause.is_empty());
+            let is_inconclusive = result.outcome() == ServiceOutcome::Converged && has_warning;
+            let inconclusive_count = probe.inconclusive_count + usize::from(is_inconclusive);
+            if is_inconclusive && inconclusive_count < INCONCLUSIVE_MAX {
+                result.set_outcome(ServiceOutcome::Working);
+            }
+            *probe = Probe { result: Some((result, now_ns)), inconclusive_count, ..Probe::default() };
         }
     }
 }

@@ -33,8 +33,6 @@ pub(super) struct Pass<'a> {
     pub service_ids: BTreeSet<String>,
     /// Whether services were waiting to be pruned when the pass began.
     pub has_pending_removals: bool,
-    /// Whether a service that is waiting to be pruned may hold a lock that keeps a changed service from converging.
-    pub suspects_lock: bool,
     /// The latest convergence status of each service that is still converging, by its index in the release.
     unfinished: BTreeMap<usize, ServiceCheck>,
 }
@@ -71,7 +69,6 @@ fn run_pass(
         has_pending_removals: stored_release.services.iter().any(|service_entry| {
             service_entry.action() == ReleaseAction::Remove && service_entry.stage() == ReleaseStage::Waiting
         }),
-        suspects_lock: false,
         unfinished: BTreeMap::new(),
     };
     release_pass.monitor.observe_removals(release_pass.has_pending_removals);
@@ -103,6 +100,22 @@ impl Pass<'_> {
         }
         history::put_release(draft_transaction, release);
         draft_transaction.apply(self.validator.remove_unused_logins(draft_transaction.view()));
+    }
+
+    /// Ends the release, and names the tasks that still run another version although their services are finished.
+    pub(super) fn end(&mut self, state: ReleaseState) {
+        for index in [ReleaseStage::Done, ReleaseStage::Reverted].map(|stage| self.in_stage(stage)).concat() {
+            let Some(note) = self
+                .service(index)
+                .and_then(|it| verdict::describe_other_versions(self.view(), &it, self.release.started_at_ns))
+            else {
+                continue;
+            };
+            let entry = self.entry(index);
+            let message = if entry.message.is_empty() { note } else { format!("{note}; {}", entry.message) };
+            self.set_stage(index, entry.stage(), message);
+        }
+        history::end_release(&mut self.release, state, self.draft.now_ns());
     }
 
     pub(super) fn view(&self) -> &View {

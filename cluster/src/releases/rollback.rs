@@ -15,7 +15,7 @@ use crate::api::{
     ReleaseState, ServiceOutcome,
 };
 use crate::error::Error;
-use crate::model::{Service, UpdateState, UpdateStatus};
+use crate::model::{Resources, Service, ServiceSpec, TaskState, UpdateDetails, UpdateState, UpdateStatus, constraints};
 
 /// A new service that has failed stays this long, so that a waiting client can read its log.
 const LOG_GRACE_NS: i64 = 3 * SECOND_NS;
@@ -26,7 +26,7 @@ const TIMEOUT_MIN_NS: i64 = 600 * SECOND_NS;
 const UNWRITTEN: u64 = 0;
 
 impl Pass<'_> {
-    fn baseline(&self) -> Result<ReleaseBaseline, Error> {
+    pub(super) fn baseline(&self) -> Result<ReleaseBaseline, Error> {
         history::read_message(self.view(), &history::baseline_key(&self.release.stack))
     }
 
@@ -66,7 +66,7 @@ impl Pass<'_> {
 
     fn mark_reverting(&mut self, name: &str, current_service: Option<&Service>, blocking_reason: Option<&str>) {
         let index = self.positions.get(name).copied().unwrap_or_else(|| {
-            // A failed earlier release changed this service, and this release's stack file does not list it.
+            // A leader of an earlier release of skep has also saved the services that only a failed predecessor had changed.
             self.release.services.push(ReleaseService { name: name.to_owned(), ..ReleaseService::default() });
             self.release.services.len() - 1
         });
@@ -152,7 +152,7 @@ impl Pass<'_> {
         if !self.has_stage(ReleaseStage::Reverting) && !self.draft.is_full() {
             let has_failed = self.release.rollback_failure.is_some();
             let final_state = if has_failed { ReleaseState::Failed } else { ReleaseState::RolledBack };
-            history::end_release(&mut self.release, final_state, self.draft.now_ns());
+            self.end(final_state);
         }
         Ok(())
     }
@@ -215,7 +215,9 @@ impl Pass<'_> {
         let mut service = match current_service {
             // The service's update was rolled back already.
             Some(current_service) if current_service.spec == target_service.spec => Service::clone(&current_service),
-            Some(_) => self.with_rollback_status(self.validate(service_index, target_service.spec.clone())?),
+            Some(failed) => {
+                self.with_rollback_status(self.validate(service_index, target_service.spec.clone())?, &failed.spec)
+            }
             None if self.entry(service_index).service_id.is_empty() => {
                 let id = self.validator.new_id();
                 with_volumes_of(
@@ -234,12 +236,13 @@ impl Pass<'_> {
 
     /// Marks the service as rolling back. A rollback has no canary. The previous spec is cleared, so that a failed rollback does not return
     /// to the failed spec.
-    fn with_rollback_status(&self, service: Service) -> Service {
+    fn with_rollback_status(&self, service: Service, failed_spec: &ServiceSpec) -> Service {
         let status = UpdateStatus {
             state: UpdateState::RollbackStarted,
             started_at_ns: self.draft.now_ns(),
             since_version: service.spec_version,
             message: format!("release {} has failed", self.release.number),
+            details: UpdateDetails { starts_first: failed_spec.starts_first(), ..UpdateDetails::default() },
             ..UpdateStatus::default()
         };
         let update_status = (!service.spec.mode.is_job()).then_some(status);
@@ -273,11 +276,32 @@ impl Pass<'_> {
                 self.release.failure.as_ref().is_some_and(|failure| failure.service_id == self.entry(index).service_id);
             let may_serve =
                 self.is_admitted(index) && self.service(index).is_some_and(|service| !service.spec.mode.is_job());
-            let can_remove =
-                are_others_restored || !may_serve || self.may_block_placement(index, ReleaseStage::Reverting);
+            let can_remove = are_others_restored || !may_serve || self.may_block_placement(index);
             if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {
                 self.remove_service(index, ReleaseStage::Reverted);
             }
         }
+    }
+
+    /// Whether a service that the release added may keep a restored service's task from being scheduled, by reserving or occupying the
+    /// node that the task needs.
+    fn may_block_placement(&self, added_index: usize) -> bool {
+        let Some(added_service) = self.service(added_index) else { return false };
+        let has_reservations = |spec: &ServiceSpec| spec.task.resources.reservations != Resources::default();
+        let has_affinity = |spec: &ServiceSpec| {
+            let placement_constraints = constraints::parse_stored_constraints(&spec.task.placement.constraints);
+            placement_constraints.iter().any(constraints::Constraint::is_service_constraint)
+        };
+        let unschedulable_tasks = self.view().unassigned_tasks().filter(|task| {
+            task.state() == TaskState::Pending && !task.status.err.is_empty() && task.service_id != added_service.id
+        });
+        unschedulable_tasks.filter_map(|task| self.view().services().get(&task.service_id)).any(|service| {
+            self.positions
+                .get(service.name())
+                .is_some_and(|service_index| self.entry(*service_index).stage() == ReleaseStage::Reverting)
+                && (has_reservations(&added_service.spec) && has_reservations(&service.spec)
+                    || has_affinity(&added_service.spec)
+                    || has_affinity(&service.spec))
+        })
     }
 }

@@ -3,8 +3,8 @@
 
 use super::handover::{holds_endpoint, must_go_first};
 use super::pass::Pass;
+use super::probe;
 use super::specs::{container_fingerprint, fingerprint};
-use super::{history, probe};
 use crate::api::{
     ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
@@ -44,7 +44,7 @@ impl Pass<'_> {
         if is_finished {
             let final_state =
                 if self.release.failure.is_some() { ReleaseState::Failed } else { ReleaseState::Succeeded };
-            history::end_release(&mut self.release, final_state, self.draft.now_ns());
+            self.end(final_state);
         }
         Ok(())
     }
@@ -111,6 +111,9 @@ impl Pass<'_> {
                 return;
             }
         }
+        if let Some(failure) = self.failure_in_place(&service) {
+            return self.fail(service_index, failure);
+        }
         let mut service_check = self.check_service(service_index, &service);
         // The new tasks need not serve a route that the service is handing over. The route is probed after it has moved.
         if service_check.outcome() == ServiceOutcome::Converged
@@ -130,7 +133,6 @@ impl Pass<'_> {
                     ReleaseStage::Applied
                 };
                 self.set_stage(service_index, release_stage, String::new());
-                self.note_possible_lock(service_index, &service, &service_check);
                 self.track_progress(service_index, service_check, self.progress_limit_ns());
             }
         }
@@ -206,6 +208,7 @@ impl Pass<'_> {
             self.set_stage(index, ReleaseStage::Waiting, reason);
             return Ok(());
         }
+        self.activate_blobs(index)?;
         // Remove the obsolete services whose ports or other resources the new spec needs. Save a checkpoint first, so that the removals can
         // be undone if the new spec is rejected.
         let blocking_services = self.obstacles(current_service.as_deref(), &spec);

@@ -6,14 +6,15 @@ use itertools::Itertools;
 use prost::Message;
 
 use super::history::{self, is_in_stack};
-use super::{Draft, Monitor, Validator, baseline, dependencies, handover, live_service, specs};
+use super::{Draft, Monitor, Validator, baseline, dependencies, handover, in_place, live_service, specs};
 use crate::api::{
     Release, ReleaseAction, ReleaseBaseline, ReleaseBlob, ReleaseFailure, ReleaseFailureKind, ReleaseOptions,
     ReleasePlan, ReleaseService, ReleaseStage, ReleaseState, ReleaseStep, StartReleaseRequest,
 };
 use crate::error::Error;
 use crate::model::{Blob, BlobKind, Service, ServiceSpec};
-use crate::routes::regressions::check_no_route_breaks;
+use crate::routes::RouteResolver;
+use crate::routes::protection::Comparison;
 use crate::store::releases::{is_active, release_key};
 use crate::store::{AdmissionState, View};
 
@@ -38,24 +39,33 @@ pub(crate) struct Start<'a> {
     pub before: &'a View,
     /// The service changes, in the order of the client's plan.
     pub changes: Vec<ServiceChange>,
+    /// Whether the secrets and configs were too large for the release's first commit, so that tasks have them already.
+    pub are_blobs_committed: bool,
 }
 
 impl Start<'_> {
     /// Adds the new stack release to `draft_transaction`, which must already contain the stack's networks, secrets and configs. Returns the
     /// release number.
-    pub(crate) fn store(&self, draft_transaction: &mut Draft) -> Result<u64, Error> {
+    pub(crate) fn store(mut self, draft_transaction: &mut Draft) -> Result<u64, Error> {
+        let old_versions = in_place::mark_followers(self.before, draft_transaction.view(), &mut self.changes);
         let stack = &self.request.stack;
         let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
         let resulting_draft = self.try_changes(draft_transaction.clone(), &service_ids)?;
         let route_moves =
             handover::find_route_moves(self.validator, draft_transaction.view(), resulting_draft.view(), &service_ids)?;
-        check_no_route_breaks(draft_transaction.view(), || {
-            [draft_transaction.view(), resulting_draft.view()].map(|it| self.validator.resolve_routes(it))
-        })?;
+        Comparison::check_labels(&mut RouteResolver::default(), draft_transaction.view(), resulting_draft.view())?;
+        if self.request.options.as_ref().is_some_and(|options| options.atomic && options.rollback_to == 0) {
+            let comparison =
+                Comparison::new(&mut RouteResolver::default(), draft_transaction.view(), resulting_draft.view());
+            comparison.broken_routes().pop().map_or(Ok(()), |message| Err(Error::bad_argument(message)))?;
+        }
         self.admit_idle_services(draft_transaction);
         self.record_existing_stack(draft_transaction)?;
         let mut release =
             self.new_release(draft_transaction.view(), self.request.options.clone(), draft_transaction.now_ns());
+        if !self.are_blobs_committed {
+            in_place::postpone(draft_transaction, &old_versions);
+        }
         let mut release_steps: Vec<_> = self
             .changes
             .iter()

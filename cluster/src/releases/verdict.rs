@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
 
+use super::in_place::{followed_blobs, watch_period_ns};
 use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
 use crate::model::{
     CRASH_LOOP_FAILURES, HISTORY_DEFAULT, Mode, Service, ServiceTasks, SlotState, Task, TaskReason, TaskSlot,
@@ -317,6 +318,9 @@ impl<'a> Judge<'a> {
         self.slot_state(task).is_serving()
             && self.has_elapsed(task.status.running_at_ns, monitor_ns)
             && self.has_elapsed(changed_at_ns, monitor_ns.min(IN_PLACE_REPORT_NS))
+            && followed_blobs(self.view, &service.spec)
+                .filter(|blob| blob.meta.updated_at_ns > task.status.running_at_ns)
+                .all(|blob| self.has_elapsed(blob.meta.updated_at_ns, watch_period_ns(service, task)))
             && updated_in_place(service, task, self.view.node_of(task)).is_none()
     }
 
@@ -388,7 +392,32 @@ impl<'a> Judge<'a> {
     }
 }
 
-fn exited_by_itself(task: &Task) -> bool {
+/// Names the running tasks of a service that do not have its spec, such as those on a paused node, and those on a node that cannot get the
+/// secrets and configs which have changed in place since `since_ns`.
+pub(super) fn describe_other_versions(view: &View, service: &Service, since_ns: i64) -> Option<String> {
+    const NAMED_MAX: usize = 5;
+    let describe = |task: &Task| {
+        let reason = match view.node_of(task)? {
+            node if node.is_down() => ", which is down",
+            _ if !task.is_desired_to_run() => ", stopping",
+            node if !node.may_take_tasks() => ", which takes no new tasks",
+            _ => "",
+        };
+        Some(format!("{} (on {}{reason})", task.slot_name(), view.node_name(&task.node_id)))
+    };
+    let has_new_content = followed_blobs(view, &service.spec).any(|blob| blob.meta.updated_at_ns >= since_ns);
+    let is_outdated = |task: &Task| {
+        view.is_task_outdated(service, task) || has_new_content && view.node_of(task).is_some_and(|node| node.is_down())
+    };
+    let tasks = view.tasks_of_service(&service.id).filter(|it| it.state() == TaskState::Running && is_outdated(it));
+    let mut names = Vec::from_iter(tasks.filter_map(|task| describe(task)));
+    if let count @ 1.. = names.len().saturating_sub(NAMED_MAX) {
+        names.splice(NAMED_MAX.., [format!("and {count} more")]);
+    }
+    (!names.is_empty()).then(|| format!("another version still runs in {}", names.join(", ")))
+}
+
+pub(super) fn exited_by_itself(task: &Task) -> bool {
     task.has_exited() && !task.was_ended_by_platform()
 }
 

@@ -1,8 +1,10 @@
-//! The swarm's route table, derived from its services. It is never stored: each reader keeps a [`RouteResolver`].
+//! The swarm's route table, derived from its services. Only its [`memory`] is stored: each reader keeps a [`RouteResolver`].
 
 pub(crate) mod context;
 pub(crate) mod errors;
-pub(crate) mod regressions;
+pub(crate) mod import;
+mod memory;
+pub(crate) mod protection;
 pub(crate) mod roots;
 pub(crate) mod secrets;
 mod settings;
@@ -11,9 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools;
-use skep_routes::{Declaration, Resolved, ServiceInput, TraefikConfig};
+use skep_routes::{Bindings, Declaration, Resolved, ServiceInput, TraefikConfig};
 
 use self::context::ContextCache;
+use self::memory::Memories;
 pub(crate) use self::settings::check_proxy_spec;
 use crate::model::{PortProtocol, RoutePort, Service, ServiceId, ServiceSpec, Task, is_dirty};
 use crate::store::{Table, View};
@@ -29,7 +32,10 @@ pub(crate) struct RouteResolver {
     /// The parsed HTTP route configuration of each service. Services without routes are included, because another service's forward-auth
     /// URL may refer to them.
     declarations: BTreeMap<ServiceId, (Arc<Service>, Declaration)>,
+    memories: Memories,
     resolved: Arc<Resolved>,
+    /// What the short names mean in `resolved`, by service ID.
+    bindings: Arc<BTreeMap<String, Bindings>>,
 }
 
 impl std::fmt::Debug for RouteResolver {
@@ -41,7 +47,22 @@ impl std::fmt::Debug for RouteResolver {
 impl RouteResolver {
     /// The routes of `view`: the same `Arc` as last time, unless something that they depend on has changed.
     pub(crate) fn resolve(&mut self, view: &View) -> Arc<Resolved> {
-        self.resolve_services(view, if view.may_have_routes() { view.services().clone() } else { Table::new() })
+        self.resolve_remembering(view, view.route_memories())
+    }
+
+    /// The routes of `view` without the protections that are only kept.
+    pub(crate) fn resolve_declared(&mut self, view: &View) -> Arc<Resolved> {
+        let mut memories = view.route_memories();
+        memories.values_mut().for_each(|memory| memory.holds.clear());
+        self.resolve_remembering(view, memories)
+    }
+
+    fn resolve_remembering(&mut self, view: &View, memories: Memories) -> Arc<Resolved> {
+        self.resolve_services(
+            view,
+            if view.may_have_routes() { view.services().clone() } else { Table::new() },
+            memories,
+        )
     }
 
     /// The routes that `view` would have after this service was created or updated.
@@ -49,7 +70,11 @@ impl RouteResolver {
         if !view.may_have_routes() && !view.may_declare_routes(&service.spec) {
             return self.resolve(view);
         }
-        self.resolve_services(view, view.services().update(service.id.clone(), Arc::new(service.clone())))
+        self.resolve_services(
+            view,
+            view.services().update(service.id.clone(), Arc::new(service.clone())),
+            view.route_memories(),
+        )
     }
 
     /// Returns the errors found in this service's HTTP route configuration when the routes were last resolved. A spec with such errors is
@@ -58,9 +83,16 @@ impl RouteResolver {
         self.declarations.get(id).map_or(&[], |(_, declaration)| declaration.errors())
     }
 
-    fn resolve_services(&mut self, view: &View, services: Table<ServiceId, Service>) -> Arc<Resolved> {
+    fn resolve_services(
+        &mut self,
+        view: &View,
+        services: Table<ServiceId, Service>,
+        memories: Memories,
+    ) -> Arc<Resolved> {
         let traefik_config_unchanged = !self.cache.update_traefik(view);
-        let route_inputs_unchanged = !self.cache.update_certificates(view) && traefik_config_unchanged;
+        let route_inputs_unchanged =
+            !self.cache.update_certificates(view) && traefik_config_unchanged && self.memories == memories;
+        self.memories = memories;
         let standby_ids = view.standby_services();
         if route_inputs_unchanged && self.standby == standby_ids && self.services.ptr_eq(&services) {
             return self.resolved.clone();
@@ -90,7 +122,9 @@ impl RouteResolver {
             sorted_entries.sort_by_key(|(service, _)| (self.standby.contains(service.id.as_str()), age_order(service)));
             let sorted_declarations: Vec<_> =
                 sorted_entries.into_iter().map(|(_, route_declaration)| route_declaration).collect();
-            self.resolved = Arc::new(skep_routes::resolve_with(&sorted_declarations, &self.cache.context));
+            let (resolved, bindings) =
+                skep_routes::resolve_remembering(&sorted_declarations, &self.cache.context, &self.memories);
+            (self.resolved, self.bindings) = (Arc::new(resolved), Arc::new(bindings));
         }
         self.resolved.clone()
     }

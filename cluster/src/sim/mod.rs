@@ -55,6 +55,8 @@ mod platform;
 #[cfg(test)]
 mod programs;
 #[cfg(test)]
+mod protection;
+#[cfg(test)]
 mod release_stages;
 #[cfg(test)]
 mod releases;

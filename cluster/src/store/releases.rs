@@ -29,7 +29,7 @@ pub(crate) fn is_active(release: &Release) -> bool {
 }
 
 impl View {
-    fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
+    pub(crate) fn records_under<T: RecordBody>(&self, prefix: &str) -> Vec<(&str, &T)> {
         let start_key = [T::PREFIX, prefix].concat();
         let from_prefix = self.records.range(start_key.clone()..);
         from_prefix
@@ -96,6 +96,11 @@ impl View {
             .filter(|reference| reference.id == blob_id)
             .map(|reference| reference.version)
             .collect()
+    }
+
+    pub(crate) fn is_in_atomic_release(&self, service: &Service) -> bool {
+        let release = service.spec.annotations.labels.get(STACK_LABEL).and_then(|stack| self.latest_release(stack));
+        release.is_some_and(|it| is_active(it) && it.options.as_ref().is_some_and(|options| options.atomic))
     }
 
     /// Returns the reason why its stack's latest deployment (release) keeps a newly created `service` from starting, or `None` if the

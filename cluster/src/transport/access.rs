@@ -91,11 +91,11 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
         | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")
         | ("ReleaseControl", "StartRelease" | "RemoveReleases" | "CheckServices")
-        | ("RouteSettings", "UpdateProxyOptions")
+        | ("RouteSettings", "UpdateProxyOptions" | "SetEncryption")
         | ("AlertControl", "CreateAlertTarget" | "RemoveAlertTarget" | "ResumeAlertTarget" | "TestAlertTarget")
         | ("AlertControl", "CreateAlertSilence" | "RemoveAlertSilence" | "UpdateAlertSettings" | "UpdateAlertKind")
         | ("TraefikImport", "GetRouteContext" | "SetTraefikConfig")
-        | ("Routes", "GetRouteCa" | "RetryCertificate")
+        | ("Routes", "GetRouteCa" | "RetryCertificate" | "AcceptRoute")
         | ("RouteKeys", "ListRouteKeys" | "RenewRouteKey" | "RevokeRouteKey" | "WaitForProxies")
         | ("RouteKeys", "RotateRouteCa" | "ImportCertificate" | "DeactivateAcmeAccount") => {
             (Access::Manager, HandledBy::Leader, Failover::Nobody)

@@ -44,6 +44,9 @@ impl<'a> Sources<'a> {
         if certificate_source != Tls::Off {
             certificates.insert(host.to_string(), certificate_source.clone());
         }
+        if let Some(wildcard) = self.kept_wildcard(host).filter(|_| certificate_source == Tls::Acme) {
+            certificates.entry(wildcard.to_string()).or_insert(Tls::Acme);
+        }
         certificate_source
     }
 
@@ -59,6 +62,7 @@ impl<'a> Sources<'a> {
                     name.split_once('.').map(|(_, domain)| self.source(&HostMatch::Wildcard(domain.to_owned())));
                 match wildcard_source {
                     Some(certificate_source @ (Tls::Secret(_) | Tls::Acme)) => certificate_source,
+                    _ if self.kept_wildcard(host).is_some() => Tls::Acme,
                     _ if default_source != Tls::Acme || self.public.contains(host) || is_acme_host() => default_source,
                     _ if self.context.has_fallback_certificate => Tls::Off,
                     _ => Tls::Internal,
@@ -73,6 +77,15 @@ impl<'a> Sources<'a> {
             }
             _ => default_source,
         }
+    }
+
+    /// The wildcard above a host that asks for no certificate of its own, if the swarm has its certificate and can renew it.
+    fn kept_wildcard(&self, host: &HostMatch) -> Option<HostMatch> {
+        let HostMatch::Exact(name) = host else { return None };
+        let domain =
+            name.split_once('.').filter(|_| !self.public.contains(host) && self.claims.named_source(host).is_none())?.1;
+        let wildcard = HostMatch::Wildcard(domain.to_owned());
+        (self.has_dns(domain) && self.context.acme_hosts.contains(&wildcard.to_string())).then_some(wildcard)
     }
 
     fn has_dns(&self, name: &str) -> bool {

@@ -4,8 +4,8 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic))]
 
-mod breakage;
 mod certificates;
+mod comparison;
 mod condition;
 pub mod config;
 mod conflicts;
@@ -16,7 +16,10 @@ mod front;
 pub mod htpasswd;
 mod link;
 mod matcher;
+mod memory;
+mod names;
 mod options;
+mod overlap;
 mod path;
 mod protection;
 mod resolve;
@@ -26,18 +29,20 @@ mod traefik;
 mod values;
 mod wire;
 
+pub use comparison::{OwnedRoute, Weakening};
 pub use condition::{Condition, RequestTest, ValueMatch};
 pub use declaration::{Declaration, ServiceInput};
 pub use difference::{Difference, Severity};
 pub use error::Error;
 pub use front::FrontSettings;
 pub use matcher::Precedence;
+pub use memory::{Bindings, Hold, Memory};
 pub use options::{
     AllowList, BUFFERED_BODY_BYTES, Compression, ErrorPages, IpStrategy, PageServer, RequestSource, TaskTls,
 };
 pub use path::normalize_path;
 pub use protection::Protection;
-pub use resolve::{Conflict, Context, PortUse, Problem, Resolved, resolve, resolve_with};
+pub use resolve::{Conflict, Context, PortUse, Problem, Resolved, resolve, resolve_remembering, resolve_with};
 pub use route::*;
 pub use spec::{RouteSpec, route_name};
 pub use traefik::{FILE_PROVIDER, TraefikConfig};

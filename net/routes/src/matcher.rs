@@ -40,6 +40,15 @@ impl Matcher {
             has_conditions: !self.clients.is_empty() || !self.conditions.is_empty(),
         }
     }
+
+    /// Makes this part of `whole` take its requests from it.
+    pub(crate) fn in_place_of(mut self, whole: &Self) -> Self {
+        (self.schemes, self.priority) = (whole.schemes, whole.priority);
+        if self.precedence() <= whole.precedence() {
+            self.priority = Some(whole.precedence().priority.saturating_add(1));
+        }
+        self
+    }
 }
 
 /// `HOST[/PATH]`. A regular expression follows a `~`.

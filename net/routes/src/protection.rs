@@ -1,10 +1,13 @@
 //! Identifies the access-control middlewares, and compares the access restrictions of two routes.
 
+use std::fmt::{self, Display, Formatter};
+use std::mem::discriminant;
+
 use crate::{Middleware, Redirect, Route};
 
 /// The authentication and the allow lists of a route.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Protection(Vec<Middleware>);
+pub struct Protection(pub(crate) Vec<Middleware>);
 
 impl Protection {
     /// Whether the route admits every client.
@@ -22,6 +25,51 @@ impl Protection {
     pub fn covers(&self, other: &Self) -> bool {
         other.0.iter().all(|required| self.0.iter().any(|actual_middleware| is_as_strict(actual_middleware, required)))
     }
+
+    /// Whether this has a check of credentials, or of the address, as `check` is.
+    pub(crate) fn has_kind_of(&self, check: &Middleware) -> bool {
+        self.0.iter().any(|own| check_of(own) == check_of(check))
+    }
+}
+
+impl FromIterator<Middleware> for Protection {
+    fn from_iter<I: IntoIterator<Item = Middleware>>(middlewares: I) -> Self {
+        Self(middlewares.into_iter().filter(|middleware| check_of(middleware).is_some()).collect())
+    }
+}
+
+/// The checks, named like the options of a route. It shows no password hash.
+impl Display for Protection {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        let allow =
+            |networks: &[ipnet::IpNet]| Vec::from_iter(networks.iter().map(|it| format!("allow={it}"))).join(",");
+        let describe = |check: &Middleware| match check {
+            Middleware::Allow(networks) => allow(networks),
+            Middleware::AllowList(list) => allow(&list.networks),
+            Middleware::ForwardAuth(auth) => format!("forward-auth={}", auth.url),
+            Middleware::BasicAuth(crate::BasicAuth { secret: Some(name), .. }) => format!("basic-auth={name}"),
+            _ => "basic-auth".to_owned(),
+        };
+        formatter.write_str(&Vec::from_iter(self.0.iter().map(describe)).join(","))
+    }
+}
+
+/// Whether a route can only sensibly have one of the two checks, such as two passwords.
+pub(crate) fn replaces(check: &Middleware, other: &Middleware) -> bool {
+    discriminant(check) == discriminant(other)
+        || [check, other].map(check_of) == [Some(Check::Address), Some(Check::Address)]
+}
+
+/// Those of the `old` checks that `new` removes or changes, with the others of their kinds.
+///
+/// A forward authentication is known by its URL, whose name keeps its meaning. Its service may have been created again.
+pub(crate) fn uncovered_checks(old: &[Middleware], new: &[Middleware]) -> Vec<Middleware> {
+    let covers = |new: &Middleware, old: &Middleware| match (new, old) {
+        (Middleware::ForwardAuth(new), Middleware::ForwardAuth(old)) => new.url == old.url,
+        _ => is_as_strict(new, old),
+    };
+    let lost = Vec::from_iter(old.iter().filter(|old| !new.iter().any(|new| covers(new, old))));
+    old.iter().filter(|check| lost.iter().any(|lost| replaces(lost, check))).cloned().collect()
 }
 
 impl Route {

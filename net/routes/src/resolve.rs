@@ -9,8 +9,10 @@ use crate::config::ServiceRoutes;
 use crate::conflicts::Claims;
 use crate::declaration::{CertificateNeed, DeclaredRoute};
 use crate::link::Linker;
+use crate::names::Scopes;
 use crate::{
-    Declaration, Difference, HostMatch, Matcher, Route, Schemes, Severity, Target, Tls, TraefikConfig, values,
+    Bindings, Declaration, Difference, HostMatch, Matcher, Memory, Route, Schemes, Severity, Target, Tls,
+    TraefikConfig, values,
 };
 
 /// The state that routes depend on, besides the services.
@@ -84,14 +86,27 @@ pub fn resolve(services: &[&Declaration]) -> Resolved {
 /// Builds the route table like [`resolve`], using the swarm-wide settings in `context`. Routers defined in Traefik configuration files
 /// belong to the pseudo-service [`FILE_PROVIDER`](crate::FILE_PROVIDER), which is treated as older than every real service.
 pub fn resolve_with(service_declarations: &[&Declaration], context: &Context) -> Resolved {
+    resolve_remembering(service_declarations, context, &BTreeMap::new()).0
+}
+
+/// Like [`resolve_with`], with what is kept from earlier tables for each service ID. Also returns what each service's short names mean.
+pub fn resolve_remembering(
+    service_declarations: &[&Declaration],
+    context: &Context,
+    memories: &BTreeMap<String, Memory>,
+) -> (Resolved, BTreeMap<String, Bindings>) {
     let config = context.traefik.clone().unwrap_or_default();
     let linker = Linker::new(service_declarations, &config.file);
+    let mut bindings = BTreeMap::new();
     let service_declarations = [&[&config.file], service_declarations].concat();
     let mut route_claims = Claims::default();
     let mut route_table = Resolved::default();
-    let accepted_routes = Vec::from_iter(
-        service_declarations.iter().map(|service| route_table.claim_routes(service, &linker, &mut route_claims)),
-    );
+    let accepted_routes = Vec::from_iter(service_declarations.iter().map(|service| {
+        let mut scopes = Scopes { bound: memories.get(&service.id).map(|it| &it.bindings), used: Bindings::new() };
+        let linked_routes = route_table.link_routes(&linker, service, &mut scopes);
+        bindings.extend((!scopes.used.is_empty()).then(|| (service.id.clone(), scopes.used)));
+        route_table.claim_routes(service, linked_routes, &mut route_claims)
+    }));
     let certificate_sources = Sources::new(&service_declarations, &route_claims, context);
     // Assign certificates to all routes first, because the handling of a route without a certificate depends on all other routes.
     let certified_routes = Vec::from_iter(
@@ -118,7 +133,8 @@ pub fn resolve_with(service_declarations: &[&Declaration], context: &Context) ->
     }
     route_table.differences.sort();
     route_table.differences.dedup();
-    route_table
+    route_table.apply_holds(memories, &service_declarations);
+    (route_table, bindings)
 }
 
 type Linked<'a> = Vec<(&'a DeclaredRoute, Route)>;
@@ -161,7 +177,7 @@ impl Resolved {
     fn claim_routes<'a>(
         &mut self,
         service: &'a Declaration,
-        route_linker: &Linker<'_>,
+        linked_routes: Vec<Route>,
         claimed_routes: &mut Claims<'a>,
     ) -> Linked<'a> {
         let new_problem = |name, message| Problem { service_id: service.id.clone(), name, message };
@@ -171,7 +187,6 @@ impl Resolved {
         };
         self.problems.extend(service.problems.iter().cloned().map(|(name, message)| new_problem(name, message)));
         let mut routes = Vec::new();
-        let linked_routes = self.link_routes(route_linker, service);
         let target_port = |route: &Route| route.target.as_ref().map(|target| target.port);
         let is_limited = |route: &Route| is_restricted(route) || !route.matcher.conditions.is_empty();
         let restricted_ports: BTreeSet<_> = linked_routes.iter().filter(|it| is_limited(it)).map(target_port).collect();
@@ -224,8 +239,9 @@ impl Resolved {
 
     /// Resolves the middleware and backend references in a service's routes. Then applies the checks for Traefik routers that need the
     /// resolved middlewares, such as those for access restrictions.
-    fn link_routes(&mut self, linker: &Linker<'_>, service: &Declaration) -> Vec<Route> {
-        let (mut routes, errors): (Vec<_>, Vec<_>) = service.routes.iter().map(|it| linker.link(service, it)).unzip();
+    fn link_routes(&mut self, linker: &Linker<'_>, service: &Declaration, scopes: &mut Scopes<'_>) -> Vec<Route> {
+        let (mut routes, errors): (Vec<_>, Vec<_>) =
+            service.routes.iter().map(|it| linker.link(service, it, scopes)).unzip();
         let restricted_matchers =
             routes.iter().filter(|it| is_router(it) && is_restricted(it) && it.matcher.conditions.is_empty());
         let restricted_matchers = Vec::from_iter(restricted_matchers.map(|it| it.matcher.clone()));
@@ -337,7 +353,7 @@ fn is_restricted(route: &Route) -> bool {
     route.error.is_some() || !route.matcher.clients.is_empty() || !route.protection().is_empty()
 }
 
-fn port_uses(route: &Route, is_public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
+pub(crate) fn port_uses(route: &Route, is_public: bool) -> impl Iterator<Item = (&Target, PortUse)> {
     let target_use = route.target.as_ref().map(|route_target| {
         (route_target, PortUse { port: route_target.port, route: route.matcher.to_string(), public: is_public })
     });

@@ -661,8 +661,9 @@ fn without_unsupported_encryption(
     linux: &mut Linux,
 ) -> (Option<NodeIntent>, Vec<NodeFailure>) {
     let was_already_configured = |network_id: &NetworkId| {
-        previous_intent
-            .is_some_and(|previous_intent| previous_intent.networks.iter().any(|network| network.id == *network_id))
+        previous_intent.is_some_and(|previous_intent| {
+            previous_intent.networks.iter().any(|network| network.id == *network_id && network.encrypted)
+        })
     };
     let is_new_encrypted = |network: &OverlayIntent| network.encrypted && !was_already_configured(&network.id);
     if !desired.networks.iter().any(is_new_encrypted) {

@@ -520,6 +520,49 @@ fn seals(node: &Node) -> bool {
 }
 
 #[test]
+fn swarm_update_encrypt_covers_the_running_mesh_and_new_overlays() {
+    let lab = Lab::new(2).unwrap();
+    let (one, two) = (lab.node(1), lab.node(2));
+    let run = |line: &str| one.skep(&Vec::from_iter(line.split(' ')));
+    if !seals(one) {
+        assert!(std::env::var_os(IN_VM).is_none(), "the virtual machine's kernel does IPsec");
+        run(&format!("swarm init --encrypt --advertise-addr {}", one.address)).fails_saying(1, &["kernel lacks IPsec"]);
+        swarm::form(&lab, 1);
+        run("swarm update --encrypt").fails_saying(1, &["kernel lacks IPsec"]);
+        assert!(!run("network inspect ingress").ok().contains("encrypted"));
+        return;
+    }
+    swarm::form(&lab, 1);
+    run("network create -d overlay old").ok();
+    let server = "head -c 100000 /dev/zero | tr '\\0' x >/tmp/large; exec httpd -f -h /tmp";
+    let service = "service create -d --name web -p 8080:80 --constraint node.hostname==node2 busybox sh -c";
+    one.skep(&Vec::from_iter(service.split(' ').chain([server]))).ok();
+    wait_running(one, "web", 1);
+    let tasks = run("service ps -q web").ok();
+    let packets = || {
+        let fetch = || swarm::fetch(two, one, 8080, "/large").map(|body| assert_eq!(body.len(), 100_000));
+        wait_until(Duration::from_secs(60), "a response through the other node", fetch);
+        let capture = lab.capture(2, &["udp", "port", "4789", "or", "esp"]).unwrap();
+        fetch().unwrap();
+        let captured = capture.finish().unwrap();
+        // tcpdump prints a sequence number for each TCP segment that it can read.
+        println!("{}", Vec::from_iter(captured.lines().take(20)).join("\n"));
+        (captured.contains("ESP("), captured.contains("], seq "))
+    };
+    assert_eq!(packets(), (false, true));
+    let update = run("swarm update --encrypt");
+    assert!(update.code == 0 && update.stderr.contains("network old stays unencrypted"), "{update}");
+    assert_eq!(packets(), (true, false));
+    assert_eq!(run("service ps -q web").ok(), tasks);
+    run("network create -d overlay new").ok();
+    assert!(run("network inspect new").ok().contains("\"encrypted\": \"\""));
+    run("swarm update --encrypt=false").ok();
+    wait_until(Duration::from_secs(60), "plain text", || {
+        (packets() == (false, true)).then_some(()).ok_or(String::new())
+    });
+}
+
+#[test]
 fn encrypted_networks_carry_nothing_in_plain_text() {
     let lab = Lab::new(2).unwrap();
     let (one, two) = (lab.node(1), lab.node(2));

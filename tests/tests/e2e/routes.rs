@@ -12,6 +12,7 @@ mod fronts;
 mod import_certs;
 mod migration;
 mod process;
+mod protection;
 mod protocols;
 mod stacks;
 mod stolen_node;

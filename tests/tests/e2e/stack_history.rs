@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use skep_tests::api::finish;
+use skep_tests::rogue::Fault;
 use skep_tests::{Finished, Lab, Node, swarm, wait_until};
 
 /// The keys of a service that stops and converges quickly.
@@ -210,4 +211,133 @@ fn stack_too_large_for_release_history_is_still_deployed() {
     let deployed = with_file(&lab, "deploy --detach=false", &file);
     assert_has(&deployed.stderr, &["not in the stack's history"]);
     assert_has(&deployed.ok(), &["Creating config s_c15", "Creating service s_web"]);
+}
+
+#[test]
+fn stack_rollback_after_service_scale_returns_to_the_earlier_release() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    for version in [1, 2, 2] {
+        with_file(
+            &lab,
+            "deploy --atomic",
+            &format!("services: {{web: {{image: busybox, {SLEEPER}, environment: [V={version}]}}}}"),
+        )
+        .ok();
+    }
+    run(node, "service scale -d s_web=3").ok();
+    assert_has(&run(node, "stack rollback --plan s").ok(), &["to release 1", "V=1"]);
+}
+
+#[test]
+fn prune_keeps_the_services_of_inactive_profiles_and_the_deploy_names_them() {
+    let lab = new_swarm(1);
+    let file = format!(
+        "services: {{web: {{image: busybox, {SLEEPER}}}, tools: {{image: busybox, {SLEEPER}, profiles: [debug]}}}}"
+    );
+    with_file(&lab, "deploy --atomic --profile debug", &file).ok();
+    let deploy = with_file(&lab, "deploy --atomic --prune", &file);
+    assert_has(&deploy.stderr, &["service s_tools still runs"]);
+    deploy.ok();
+    swarm::wait_running(lab.node(1), "s_tools", 1);
+}
+
+#[test]
+fn strict_deploy_fails_before_any_change_if_the_registry_refuses_an_image() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let login = Fault::Basic("ada".to_owned(), "secret".to_owned());
+    let _registry = crate::images::rogue(&lab, 5004, login);
+    let server = format!("{}:5004", lab.gateway());
+    let file = |image: &str, version: u8| {
+        format!("services: {{web: {{image: '{image}', {SLEEPER}, environment: [V={version}]}}}}")
+    };
+    let image = format!("{server}/library/busybox:latest");
+    run(node, &format!("login -u ada -p secret {server}")).ok();
+    run(node, &format!("pull {image}")).ok();
+    with_file(&lab, "deploy --atomic --with-registry-auth", &file(&image, 1)).ok();
+    with_file(&lab, "deploy --atomic", &file("busybox:lastest", 2))
+        .fails_saying(1, &["cannot look up", "Check the tag"]);
+    run(node, &format!("logout {server}")).ok();
+    for flag in ["--atomic", "--fail-on-rollback"] {
+        with_file(&lab, &format!("deploy {flag}"), &file(&image, 2)).fails_saying(1, &["cannot look up", "skep login"]);
+    }
+    run(node, &format!("service update --fail-on-rollback --image {image} s_web")).fails_saying(1, &["skep login"]);
+    assert_eq!(run(node, "stack history --format {{.Number}} s").ok(), "1");
+
+    let plain = with_file(&lab, "deploy", &file(&image, 2));
+    assert_has(&plain.stderr, &["s_web keeps the one that it has", "skep login"]);
+    with_file(&lab, "deploy --atomic --resolve-image changed", &file(&image, 3)).ok();
+    run(node, &format!("tag {image} local:1")).ok();
+    with_file(&lab, "deploy --atomic", &file("local:1", 4)).ok();
+    let unreachable = format!("{}:5005/app:1", lab.gateway());
+    with_file(&lab, "deploy --atomic", &file(&unreachable, 5)).fails_saying(1, &["cannot look up", "load the image"]);
+    run(node, &format!("tag {image} {unreachable}")).ok();
+    with_file(&lab, "deploy --atomic", &file(&unreachable, 5)).ok();
+}
+
+#[test]
+fn deploy_does_not_replace_the_image_of_a_registry_that_is_down_with_a_local_one() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let registry = crate::images::rogue(&lab, 5004, Fault::Basic("ada".to_owned(), "secret".to_owned()));
+    let server = format!("{}:5004", lab.gateway());
+    let image = format!("{server}/library/busybox:latest");
+    let file = format!("services: {{web: {{image: '{image}', {SLEEPER}}}}}");
+    run(node, &format!("login -u ada -p secret {server}")).ok();
+    with_file(&lab, "deploy --atomic --with-registry-auth", &file).ok();
+    let tasks = run(node, "service ps -q s_web").ok();
+    run(node, &format!("pull {image}")).ok();
+    drop(registry);
+    with_file(&lab, "deploy --atomic", &file.replace("web:", "new:")).fails_saying(1, &["cannot look up"]);
+    with_file(&lab, "deploy --atomic --resolve-image changed", &file).ok();
+    run(node, "pull nginx").ok();
+    run(node, &format!("tag nginx {image}")).ok();
+    with_file(&lab, "deploy --atomic", &file).fails_saying(1, &["a node's image would replace the registry's"]);
+    assert_has(&with_file(&lab, "deploy", &file).stderr, &["s_web keeps the one that it has"]);
+    assert_eq!(run(node, "service ps -q s_web").ok(), tasks);
+}
+
+#[test]
+fn atomic_deploy_waits_for_the_health_check_after_a_config_has_changed_in_place() {
+    let lab = new_swarm(1);
+    let file = |content: &str| {
+        format!(
+            "services:
+  web:
+    image: busybox
+    command: sleep 1000
+    stop_signal: SIGKILL
+    configs: [{{source: conf, x-skep: {{on_change: none}}}}]
+    healthcheck: {{test: grep -q good /conf, interval: 2s, retries: 4}}
+    deploy: {{update_config: {{monitor: 3s}}}}
+configs: {{conf: {{content: {content}}}}}"
+        )
+    };
+    with_file(&lab, "deploy --atomic", &file("good")).ok();
+    with_file(&lab, "deploy --atomic", &file("bad")).fails_saying(1, &["unhealthy", "Rolled back: s_web"]);
+    assert_eq!(run(lab.node(1), "service exec s_web cat /conf").ok(), "good");
+}
+
+#[test]
+fn atomic_deploy_restores_a_config_that_ends_its_tasks_by_a_signal() {
+    let lab = new_swarm(1);
+    let file = |content: &str| {
+        format!(
+            "services:
+  web:
+    image: busybox
+    command: [sh, -c, 'trap \"grep -q good /conf || exit 3\" HUP; grep -q good /conf || exit 3; while :; do sleep 0.2; done']
+    stop_signal: SIGKILL
+    configs: [{{source: conf, x-skep: {{on_change: signal=HUP}}}}]
+    deploy: {{update_config: {{monitor: 3s}}, restart_policy: {{delay: 1s}}}}
+configs: {{conf: {{content: {content}}}}}"
+        )
+    };
+    with_file(&lab, "deploy --atomic", &file("good1")).ok();
+    let tasks = run(lab.node(1), "service ps -q s_web").ok();
+    with_file(&lab, "deploy --atomic", &file("good2")).ok();
+    assert_eq!(run(lab.node(1), "service ps -q s_web").ok(), tasks);
+    with_file(&lab, "deploy --atomic", &file("bad")).fails_saying(1, &["new config s_conf", "Rolled back: s_web"]);
+    assert_eq!(run(lab.node(1), "service exec s_web cat /conf").ok(), "good2");
 }

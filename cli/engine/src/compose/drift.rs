@@ -20,8 +20,9 @@ pub(crate) fn network_drift_warning(
     existing_network: &Network,
     remedy: &str,
 ) -> Option<String> {
-    // A network gets the bridge and VXLAN driver options automatically if its definition omits them.
-    let is_automatic = |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION].contains(&name);
+    // A network gets the bridge and VXLAN driver options automatically if its definition omits them. A swarm may encrypt it too.
+    let is_automatic =
+        |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION, "encrypted"].contains(&name);
     let drift_by_setting = [
         ("driver", desired_network.driver != existing_network.driver),
         ("driver_opts", maps_differ(desired_network.options.as_ref(), existing_network.options.as_ref(), is_automatic)),
@@ -182,7 +183,7 @@ mod tests {
             (before.replace("10.9.0.0/24", "0.0.0.0/25"), "ipam"),
             (before.replace("10.9.0.0", "10.8.0.0").replace("10.9.0.1", "10.8.0.1"), "ipam"),
             (before.replace("10.9.0.1", "10.9.0.2"), "ipam"),
-            (before.replace("encrypted: \"\"", ""), "driver_opts"),
+            (before.replace("encrypted: \"\"", "encrypted: \"false\""), "driver_opts"),
             (format!("{before}, enable_ipv6: true, internal: true"), "enable_ipv6, internal"),
             (format!("{before}, attachable: true, driver: macvlan"), "driver, attachable"),
         ] {

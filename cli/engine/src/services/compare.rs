@@ -68,7 +68,7 @@ pub(crate) struct PinnedImage {
     pub(crate) name: String,
     pub(crate) platforms: Vec<docker::Platform>,
     /// A warning if no registry resolved the image.
-    pub(crate) warning: Option<String>,
+    pub(crate) warning: Option<super::image::LookupWarning>,
 }
 
 impl PinnedImage {
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn service_image_counts_as_unresolved_only_if_lookup_failed_and_it_has_no_digest() {
-        let silent = || Some("no registry answers".to_owned());
+        let silent = || Some(crate::services::image::LookupWarning::default());
         for (name, warning, is_certain) in
             [("a@sha256:1", None, true), ("a@sha256:1", silent(), true), ("a", silent(), false)]
         {

@@ -38,19 +38,43 @@ const CHOICES_MAX: usize = 3;
 /// An image shared between nodes: its name with digest, and its platforms.
 type PeerImage = (Reference, Vec<Platform>);
 
+#[derive(PartialEq)]
+enum Origin {
+    Registry,
+    /// It was built or loaded on a node.
+    Node,
+}
+
+/// Says that no registry has resolved an image.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LookupWarning {
+    /// What the service gets instead.
+    pub text: String,
+    /// The registry's answer, with the remedy.
+    pub refusal: Option<String>,
+}
+
+impl std::fmt::Display for LookupWarning {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.refusal {
+            Some(refusal) => write!(formatter, "{}\n{refusal}", self.text.trim_end()),
+            None => formatter.write_str(&self.text),
+        }
+    }
+}
+
 impl Swarm {
-    /// Pins the image. If no registry has it, all nodes get this node's copy, or else another node's, with a warning.
-    /// If there is no copy, or only one that a temporarily unreachable registry may have replaced, returns Docker's
-    /// warning; each node then resolves the tag itself.
+    /// Pins the image. If no registry provides it, all nodes get a copy that did not come from one, with a warning. Without such a copy,
+    /// returns Docker's warning; each node then resolves the tag itself.
     ///
     /// # Errors
-    /// The image name is invalid, or the credentials cannot be read.
+    /// The image name is invalid, the credentials cannot be read, or as [`Swarm::with_strict_images`] describes.
     pub(super) async fn pin_service_image(
         &self,
         task: &mut TaskSpec,
         pull_options: &PullOptions,
         pinning: Pinning,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<LookupWarning>> {
         let container = task.container.get_or_insert_default();
         let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
         if pinning.with_auth {
@@ -69,12 +93,30 @@ impl Swarm {
                 let name = reference.familiar_reference();
                 tracing::info!(image = name, error = chain_of(&error), "cannot resolve the image at a registry");
                 mark_credentials_refused(container, &error);
-                let (peer_image, warning) = self.find_image_on_nodes(&reference, error.is_retryable()).await;
+                let (copy, refusal) = (self.find_image_on_nodes(&reference).await, describe_refusal(&name, &error));
+                // Docker Hub refuses every name that it does not know, so that says nothing about an image that was built here.
+                let has_no_registry =
+                    reference.digest().is_some() || error.is_not_found() || reference.domain() == "docker.io";
+                if let Some(refusal) =
+                    refusal.as_ref().filter(|_| self.requires_lookups && !(copy.is_some() && has_no_registry))
+                {
+                    return Err(Error::new(error.kind(), refusal));
+                }
+                let refusal = refusal.filter(|_| copy.is_none() || !has_no_registry);
+                if self.requires_lookups && copy.is_none() {
+                    let remedy = "Try again later, load the image on a manager, or skip the look-up with `--resolve-image` or \
+                                  `--no-resolve-image`";
+                    return Err(Error::new(
+                        error.kind(),
+                        format!("cannot look up image {name}: {}. {remedy}", chain_of(&error)),
+                    ));
+                }
+                let (peer_image, text) = copy.unwrap_or_else(|| (None, unpinned_image_warning(&name)));
                 if let Some((pinned_reference, platforms)) = peer_image {
                     container.image = pinned_reference.familiar_reference();
                     task.placement.get_or_insert_default().platforms = platforms;
                 }
-                return Ok(Some(warning));
+                return Ok(Some(LookupWarning { text, refusal }));
             }
         };
         if reference.digest().is_none() {
@@ -127,25 +169,36 @@ impl Swarm {
         }
     }
 
-    /// Searches the nodes for an image that no registry provides, and returns it with a warning. With `is_registry_unreachable`, a local
-    /// image that was pulled from the tag's registry is not used: once the registry is back, it may have a newer image for that tag.
-    async fn find_image_on_nodes(
-        &self,
-        reference: &Reference,
-        is_registry_unreachable: bool,
-    ) -> (Option<PeerImage>, String) {
-        let (engine, tag) = (self.engine().clone(), reference.clone());
-        let from_registry = run_blocking(move || Ok(engine.runtime()?.images().is_from_registry(&tag)?));
-        if is_registry_unreachable && reference.digest().is_none() && from_registry.await.unwrap_or_default() {
-            return (None, unpinned_image_warning(&reference.familiar_reference()));
+    /// Where this node has its image of this name from; `None` if it has none.
+    async fn local_origin(&self, reference: &Reference) -> Option<Origin> {
+        let (engine, name) = (self.engine().clone(), reference.clone());
+        let find = move || {
+            let runtime = engine.runtime()?;
+            runtime.images().resolve(&name.familiar_reference())?;
+            Ok(if runtime.images().is_from_registry(&name)? { Origin::Registry } else { Origin::Node })
+        };
+        run_blocking(find).await.ok()
+    }
+
+    /// Whether a service may have got this pinned image from a registry, so that a node's image of the same name may be older.
+    pub(crate) async fn may_be_from_registry(&self, image: &str) -> bool {
+        let Some(reference) = image.parse::<Reference>().ok().filter(|it| it.digest().is_some()) else { return false };
+        self.local_origin(&reference).await.map_or(reference.domain() != "docker.io", |it| it == Origin::Registry)
+    }
+
+    /// Searches the nodes for an image that no registry provides, and returns it with a warning. `None` if no node has it. A copy that was
+    /// pulled from the tag's registry does not count, because the tag may have moved since.
+    async fn find_image_on_nodes(&self, reference: &Reference) -> Option<(Option<PeerImage>, String)> {
+        if reference.digest().is_none() && self.local_origin(reference).await == Some(Origin::Registry) {
+            return None;
         }
         if let Some(peer_image) = self.offer_local_image(reference).await {
-            return (Some(peer_image), shared_image_warning(&reference.familiar_reference(), "this node"));
+            return Some((Some(peer_image), shared_image_warning(&reference.familiar_reference(), "this node")));
         }
         let search_result = self.client().seek_image(reference.canonical()).await.map_err(Error::from);
         let search_result = search_result
             .inspect_err(|error| tracing::debug!(error = chain_of(error), "cannot search other nodes for the image"));
-        choose_peer_image(reference, search_result.unwrap_or_default())
+        Some(choose_peer_image(reference, search_result.ok().filter(|places| !places.is_empty())?))
     }
 
     /// Lets the other nodes copy this node's image with this ID. Returns each of `tags` with the image's digest,
@@ -189,6 +242,20 @@ impl Swarm {
         offer_result.inspect_err(log_failure).ok()?;
         Some((pinned_reference, platforms))
     }
+}
+
+/// Describes a failed look-up, with the remedy. `None` if the registry cannot be reached at all, as in an air-gapped swarm.
+fn describe_refusal(name: &str, error: &PullError) -> Option<String> {
+    use RegistryError::{Broken, Denied, Refused, Timeout, Unauthorized, Unreachable};
+    let remedy = match error {
+        PullError::Registry(Refused { .. } | Unreachable { .. } | Timeout { .. } | Broken { .. }) => return None,
+        PullError::Registry(Unauthorized { .. } | Denied { .. }) => {
+            "Check the name, and renew the login with `skep login`"
+        }
+        _ if error.is_not_found() => "Check the tag, or push the image first",
+        _ => "Try again later. If the name has not changed, `stack deploy --resolve-image changed` skips the look-up",
+    };
+    Some(format!("cannot look up image {name}: {}. {remedy}", chain_of(error)))
 }
 
 /// Chooses among the images that other nodes have; returns the choice and a warning.
@@ -302,17 +369,18 @@ async fn attach_credentials(
 pub(super) fn keep_previous_image_digest(
     task: &mut TaskSpec,
     current_spec: Option<&TaskSpec>,
-    warning: String,
+    mut warning: LookupWarning,
 ) -> String {
-    let Some((current_task, container)) = current_spec.zip(task.container.as_mut()) else { return warning };
+    let Some((current_task, container)) = current_spec.zip(task.container.as_mut()) else { return warning.to_string() };
     let pinned_image = current_task.container.as_ref().map_or("", |current_container| &current_container.image);
     if pinned_image.split_once('@').is_none_or(|(name, _)| name != container.image) {
-        return warning;
+        return warning.to_string();
     }
     pinned_image.clone_into(&mut container.image);
     let platforms = current_task.placement.as_ref().map(|placement| placement.platforms.clone());
     task.placement.get_or_insert_default().platforms = platforms.unwrap_or_default();
-    format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n")
+    warning.text = format!("the image could not be accessed on a registry: the service keeps {pinned_image}\n");
+    warning.to_string()
 }
 
 #[cfg(test)]
@@ -380,7 +448,7 @@ mod tests {
             [("web:1", "web:1@sha256:a"), ("web:2", "web:2"), ("web:1@sha256:b", "web:1@sha256:b")]
         {
             let mut task = task_with(requested);
-            keep_previous_image_digest(&mut task, Some(&task_with("web:1@sha256:a")), String::new());
+            keep_previous_image_digest(&mut task, Some(&task_with("web:1@sha256:a")), LookupWarning::default());
             assert_eq!(task.container.unwrap().image, expected);
         }
     }

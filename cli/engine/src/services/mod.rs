@@ -189,6 +189,7 @@ impl Swarm {
         let mut warnings = self.volume_warnings_for_change(None, &spec.0).await?;
         warnings.extend(self.changed_label_warnings(None, &spec.0).await?);
         let mut created_service = self.create_without_volume_warnings(spec, pull_options, digest_pinning).await?;
+        warnings.extend(self.take_warnings());
         if !warnings.is_empty() {
             created_service.warnings.get_or_insert_default().extend(warnings);
         }
@@ -223,7 +224,7 @@ impl Swarm {
             .chain(check::cpu_limit_warning(&spec))
             .chain(balancing_warning)
             .chain(routing_warning)
-            .chain(warning)
+            .chain(warning.map(|warning| warning.to_string()))
             .collect();
         Ok((spec, warnings))
     }
@@ -237,6 +238,12 @@ impl Swarm {
             return Ok(None);
         }
         Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
+    }
+
+    /// Adds the leader's warnings about the change.
+    fn changed(&self, id: String, mut warnings: Vec<String>) -> Changed {
+        warnings.extend(self.take_warnings());
+        Changed { id, warnings }
     }
 
     /// Creates a service as specified, generating a name if it has none.
@@ -323,7 +330,7 @@ impl Swarm {
             Ok(())
         });
         let id = update.await?.id;
-        Ok(Changed { id, warnings })
+        Ok(self.changed(id, warnings))
     }
 
     /// Replaces a service's registry credentials with the caller's, and changes nothing else.
@@ -458,7 +465,7 @@ impl Swarm {
             ..versioned_update_request(&service)
         };
         let updated_service = self.client().update_service(request).await?.service.unwrap_or_default();
-        Ok(Changed { id: updated_service.id, warnings })
+        Ok(self.changed(updated_service.id, warnings))
     }
 
     /// Requests a rebalance: moves as few tasks as needed to where new ones would be scheduled, a given number at a

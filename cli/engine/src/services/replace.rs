@@ -36,7 +36,7 @@ impl Swarm {
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
         warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
         self.submit_replacement(&service, version, spec).await?;
-        Ok(Changed { id: service.id, warnings })
+        Ok(self.changed(service.id, warnings))
     }
 
     /// The validated spec that replaces a service's, with its image pinned, and all warnings but those about volumes.
@@ -103,7 +103,7 @@ impl Swarm {
         let warnings = self.volume_warnings_for_change(Some(&service), require_previous_spec(&service, name)?).await?;
         let request = UpdateServiceRequest { version, rollback: true, ..versioned_update_request(&service) };
         self.client().update_service(request).await?;
-        Ok(Changed { id: service.id, warnings })
+        Ok(self.changed(service.id, warnings))
     }
 }
 

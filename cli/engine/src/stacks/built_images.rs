@@ -10,6 +10,7 @@ use super::state::State;
 use super::{BuiltImage, spec, unsupported_keys};
 use crate::docker::service::ServiceSpec;
 use crate::services::compare::PinnedImage;
+use crate::services::image::LookupWarning;
 
 /// The label of a service whose image was built by `--build` and has no name in the Compose file.
 const BUILT: &str = "skep.stack.built";
@@ -25,7 +26,10 @@ pub(super) fn earlier_builds(project: &Project, state: &State) -> BTreeMap<Strin
         let image = PinnedImage {
             name: spec.task_template.container_spec.as_ref()?.image.clone()?,
             platforms: spec.task_template.placement.as_ref().and_then(|it| it.platforms.clone()).unwrap_or_default(),
-            warning: Some(format!("{name} keeps its image, which came from --build: use --build to replace it")),
+            warning: Some(LookupWarning {
+                text: format!("{name} keeps its image, which came from --build: use --build to replace it"),
+                refusal: None,
+            }),
         };
         Some((key.clone(), BuiltImage(image)))
     };

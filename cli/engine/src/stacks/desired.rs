@@ -19,10 +19,19 @@ pub(super) struct DesiredStack {
     pub(super) secrets_and_configs: Vec<(BlobKind, BlobSpec)>,
     /// The services, dependencies first.
     pub(super) services: Vec<ServiceSpec>,
+    /// The names of the file's services whose profiles are not enabled. A deploy neither changes nor prunes them.
+    pub(super) inactive_services: Vec<String>,
     /// Names of external networks, which must already exist.
     pub(super) external_networks: Vec<String>,
     pub(super) external_blobs: Vec<(BlobKind, String)>,
     pub(super) warnings: Vec<String>,
+}
+
+impl DesiredStack {
+    /// Whether the file has a service of this name, in any profile.
+    pub(super) fn has_service(&self, name: &String) -> bool {
+        self.inactive_services.contains(name) || self.services.iter().any(|spec| spec.name.as_ref() == Some(name))
+    }
 }
 
 /// Builds the desired state of a stack from a Compose project. It includes only the resources that a service uses.
@@ -47,6 +56,7 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
             desired.services.push(spec);
         }
     }
+    desired.inactive_services = project.inactive.keys().map(|key| format!("{}_{key}", project.name)).collect();
     desired.warnings.extend(warnings.iter().map(Warning::to_string));
     Ok(desired)
 }

@@ -84,6 +84,7 @@ impl Document {
         }
         let document: Self = serde_json::from_slice(bytes).map_err(decode_error)?;
         Ok(DesiredStack {
+            inactive_services: Vec::new(),
             networks: document.networks,
             secrets_and_configs: tag_by_kind(document.secrets, document.configs),
             services: document.services,

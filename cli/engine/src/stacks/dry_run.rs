@@ -78,7 +78,12 @@ impl Swarm {
             plan.warnings.push(message.to_owned());
             return Ok(());
         }
-        let response = match self.client().try_changes(request).await {
+        let response = match plan.rollback {
+            Some(_) => self.client().try_rollback(request).await,
+            None => self.client().try_changes(request).await,
+        };
+        plan.warnings.extend(self.take_warnings());
+        let response = match response {
             Ok(response) => response,
             // An older leader has no dry run; it reports rejections when the plan is applied.
             Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),

@@ -311,8 +311,7 @@ impl Swarm {
                 plan.changed.get(&current_service.id).unwrap_or(&current_service.spec)
             }));
         }
-        let is_deployed = |name: &&String| deployed_specs.iter().any(|spec| spec.name.as_ref() == Some(name));
-        let pruned = stack_state.services.keys().filter(|name| prepared_stack.prune && !is_deployed(name)).cloned();
+        let pruned = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
         let volume_warnings = self.volume_warnings_for_specs(&deployed_specs, pruned.collect()).await?;
         plan.warnings.extend(volume_warnings);
         Ok(plan)

@@ -11,7 +11,7 @@ use super::desired::DesiredStack;
 use super::document::Document;
 use super::rollback::Rollback;
 use super::state::{State, belongs_to_stack};
-use super::{Prepared, backups, order, privileges, routes};
+use super::{Prepared, backups, order, privileges};
 use crate::blobs::{BlobKind, NewVersion};
 use crate::compose::drift;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -320,7 +320,7 @@ pub(super) fn build_release_plan(prepared_stack: &Prepared, stack_state: &mut St
     Ok(Plan { document: Some(stack_document), rollback: prepared_stack.rollback.clone(), ..release_plan })
 }
 
-/// Warns if the deploy removes a route protection or a backup policy that `service update` added, because the Compose file does not show
+/// Warns if the deploy removes a backup policy that `service update` added, because the Compose file does not show
 /// that loss.
 fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     let (mut removed_specs, mut new_specs) = (Vec::new(), Vec::new());
@@ -336,13 +336,7 @@ fn lost_setting_warnings(plan: &Plan, state: &State) -> Vec<String> {
     }
     new_specs
         .extend(remaining_services.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
-    let old_specs = Vec::from_iter(state.services.values().map(|service| &service.spec));
-    [
-        routes::opened_route_warnings(&old_specs, &new_specs),
-        backups::ended_backup_warnings(&removed_specs, &new_specs),
-        shared_volume_warnings(&new_specs),
-    ]
-    .concat()
+    [backups::ended_backup_warnings(&removed_specs, &new_specs), shared_volume_warnings(&new_specs)].concat()
 }
 
 /// Warns about volumes that several services write to. `single` applies only within one service, so renaming a service without `--prune`
@@ -374,8 +368,7 @@ pub(super) fn build_stack_plan(
     prune: bool,
 ) -> Result<Plan> {
     desired_stack.services.iter_mut().for_each(|spec| state.resolve_names_to_ids(spec));
-    let names: BTreeSet<&str> = desired_stack.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
-    let pruned_services = state.services.keys().filter(|name| prune && !names.contains(name.as_str()));
+    let pruned_services = state.services.keys().filter(|name| prune && !desired_stack.has_service(name));
     let pruned_services: Vec<String> = pruned_services.cloned().collect();
     let mut plan = Plan {
         stack: stack.to_owned(),

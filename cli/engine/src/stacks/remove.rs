@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_cluster::api::{ListNodesRequest, ListTasksRequest, RemoveReleasesRequest};
+use skep_cluster::api::trial::Change;
+use skep_cluster::api::{
+    ListNodesRequest, ListTasksRequest, RemoveReleasesRequest, RemoveServiceRequest, Trial, TryChangesRequest,
+};
 use skep_cluster::model::{Node, Task};
 
 use super::deploy::StepNotice;
@@ -68,6 +71,16 @@ impl Swarm {
             removed_stack.record_result(self.engine().remove_network(&network.id).await);
         }
         Ok(removed_stack)
+    }
+
+    /// What the removal of a stack does to the routes of other services. It is empty if the leader cannot tell.
+    pub async fn stack_removal_warnings(&self, stack: &str) -> Vec<String> {
+        let services = self.list_services(&ListServices { filters: stack_filters(stack) }).await.unwrap_or_default();
+        let removals = services.into_iter().map(|it| Change::RemoveService(RemoveServiceRequest { r#ref: it.id }));
+        let trials = removals.map(|change| Trial { change: Some(change) }).collect();
+        // The warnings of earlier removals are about states in between.
+        self.take_warnings();
+        self.client().try_rollback(TryChangesRequest { trials }).await.map(|_| self.take_warnings()).unwrap_or_default()
     }
 
     /// The remaining tasks of a removed stack, except those on down nodes.

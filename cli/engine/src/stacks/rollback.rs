@@ -19,7 +19,8 @@ use crate::error::{Error, Result};
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct RollBackStack {
-    /// The release to return to. The default is the last successful release that differs from the running stack. After a
+    /// The release to return to. The default is the last successful release that differs from the running stack in more than a
+    /// `service scale`. After a
     /// failed deploy, it is the last successful release even if that is already running.
     pub to: Option<u64>,
     /// Run the jobs that the rollback changes.
@@ -64,6 +65,12 @@ impl Plan {
     pub fn rollback_target(&self) -> Option<u64> {
         self.rollback.as_ref().map(|rollback| rollback.to)
     }
+
+    fn only_scales(&self) -> bool {
+        let is_scaling =
+            |step: &Step| !step.changes.is_empty() && step.changes.iter().all(|it| it.field.starts_with("Mode."));
+        self.steps.iter().all(is_scaling)
+    }
 }
 
 impl Swarm {
@@ -105,7 +112,10 @@ impl Swarm {
         for release in release_history.iter().rev().filter(has_succeeded) {
             let plan = self.plan_return(stack, release.number, release_history, options).await?;
             // If a failed deploy has already been rolled back automatically, `deploy || rollback` must not go back any further.
-            let Some(latest_release) = release_history.last().filter(has_succeeded).filter(|_| plan.is_empty()) else {
+            let is_running = |latest: &&Release| {
+                plan.is_empty() || latest.content_digest == release.content_digest && plan.only_scales()
+            };
+            let Some(latest_release) = release_history.last().filter(has_succeeded).filter(is_running) else {
                 return Ok(plan);
             };
             let is_rotated = |old: &ReleaseBlob| latest_release.blobs.iter().any(|new| new.id == old.id && new != old);

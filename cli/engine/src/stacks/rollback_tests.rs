@@ -284,24 +284,18 @@ fn stack_rollback_does_not_skip_job_that_never_completed() {
 }
 
 #[test]
-fn stack_service_rename_warns_of_dropped_route_protection_and_backup() {
-    let file = |name: &str, routes: &str, volume: &str| {
-        stack(&format!(
-            "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{routes: [{routes}]}}}}}}\nvolumes: {{d: {{{volume}}}}}"
-        ))
+fn stack_service_rename_warns_of_dropped_backup() {
+    let file = |name: &str, volume: &str| {
+        stack(&format!("services: {{{name}: {{image: a, volumes: ['d:/d']}}}}\nvolumes: {{d: {{{volume}}}}}"))
     };
-    let (protected, backup) =
-        ("'a:80', 'a/admin:80,allow=10.0.0.0/8'", "x-skep: {backup: [{target: t, schedule: '0 3 * * *'}]}");
+    let backup = "x-skep: {backup: [{target: t, schedule: '0 3 * * *'}]}";
     let mut model = Model::default();
-    model.deploy(&file("web", protected, backup), true);
+    model.deploy(&file("web", backup), true);
     // The model stores no driver, which would cause another warning.
     model.state.networks.clear();
-    let mut warnings = |routes, volume| model.plan(&file("api", routes, volume), true).warnings.concat();
-    for routes in [protected, "'a/ad:80'", "'a:80,allow=10.0.0.0/8'"] {
-        assert_eq!(warnings(routes, backup), "", "{routes}");
-    }
-    assert!(warnings("'a:80'", backup).starts_with("a/admin becomes open"));
-    assert!(warnings(protected, "").starts_with("volume app_d loses its backup"));
+    let mut warnings = |volume| model.plan(&file("api", volume), true).warnings.concat();
+    assert_eq!(warnings(backup), "");
+    assert!(warnings("").starts_with("volume app_d loses its backup"));
 }
 
 #[test]

@@ -56,7 +56,9 @@ impl Input {
     /// All that a plan is computed from, or the reason for the refusal without its position.
     fn desired(&self, stack: &str) -> Result<String, String> {
         match build_desired_stack(&self.project(Some(stack))) {
-            Ok(desired) => Ok(format!("{:#?}", DesiredStack { warnings: Vec::new(), ..desired })),
+            Ok(desired) => {
+                Ok(format!("{:#?}", DesiredStack { warnings: Vec::new(), inactive_services: Vec::new(), ..desired }))
+            }
             Err(error) => Err(error.to_string().split_once(": ").unwrap().1.to_owned()),
         }
     }

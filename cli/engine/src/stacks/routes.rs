@@ -50,34 +50,6 @@ pub(super) fn route_secrets(spec: &ServiceSpec) -> BTreeSet<String> {
     routes.flat_map(|route| route.secrets()).collect()
 }
 
-/// One warning for each protected route whose requests will reach an unprotected route after the deploy.
-pub(super) fn opened_route_warnings(before_deploy: &[&ServiceSpec], after_deploy: &[&ServiceSpec]) -> Vec<String> {
-    let (before_deploy, after_deploy) = (route_protection(before_deploy), route_protection(after_deploy));
-    let becomes_unprotected = |name: &str| {
-        let covering_route = after_deploy
-            .iter()
-            .filter(|(route_prefix, _)| name.starts_with(route_prefix))
-            .max_by_key(|(route_prefix, _)| route_prefix.len());
-        covering_route.is_some_and(|(_, is_protected)| !is_protected)
-    };
-    let exposed_routes = before_deploy.iter().filter(|(name, is_protected)| *is_protected && becomes_unprotected(name));
-    let names = exposed_routes.map(|(name, _)| name.trim_end_matches('/'));
-    names
-        .map(|name| format!("{name} becomes open to everyone: to keep its protection, declare it in the stack file"))
-        .collect()
-}
-
-/// Returns a `(name, is_protected)` pair for each proxy route of `services`, with the name normalised to end in a slash. A route is
-/// protected if it has an `allow`, `basic-auth` or `forward-auth` option.
-fn route_protection(services: &[&ServiceSpec]) -> Vec<(String, bool)> {
-    const PROTECTING_OPTIONS: [&str; 3] = ["allow", "basic-auth", "forward-auth"];
-    let route_specs =
-        services.iter().flat_map(|spec| &spec.routes).flatten().filter_map(|option| option.parse::<RouteSpec>().ok());
-    let has_access_control =
-        |route: &RouteSpec| route.options().iter().any(|option| PROTECTING_OPTIONS.contains(&option.0.as_str()));
-    route_specs.map(|route| (format!("{}/", route.name().trim_end_matches('/')), has_access_control(&route))).collect()
-}
-
 /// One warning for each service with Traefik labels that only its containers get.
 pub(super) fn misplaced_label_warnings(project: &Project) -> Vec<String> {
     const IGNORED: &str = "the proxy does not read Traefik labels of containers: move them to deploy.labels";

@@ -101,6 +101,9 @@ pub(super) fn to_service_spec(
         after: Some(dependencies.collect()),
         ..ServiceSpec::default()
     };
+    if let (Some(update), Some(rollback)) = (&spec.update_config, &mut spec.rollback_config) {
+        rollback.order = rollback.order.take().or(update.order.clone());
+    }
     for message in drop_ignored_settings(&mut spec) {
         warnings.push(project.warning(&["services", service_key, "deploy"], message));
     }
@@ -680,6 +683,14 @@ mod tests {
         let (spec, warnings) =
             spec_and_warnings("deploy: {mode: global, placement: {max_replicas_per_node: 1}}").unwrap();
         assert_eq!((&spec["TaskTemplate"]["Placement"]["MaxReplicas"], warnings.len()), (&Value::Null, 1));
+    }
+
+    #[test]
+    fn rollback_config_without_an_order_has_that_of_the_update() {
+        for (rollback, order) in [("parallelism: 0", "start-first"), ("order: stop-first", "stop-first")] {
+            let text = format!("deploy: {{update_config: {{order: start-first}}, rollback_config: {{{rollback}}}}}");
+            assert_eq!(spec_and_warnings(&text).unwrap().0["RollbackConfig"]["Order"], order);
+        }
     }
 
     #[test]

@@ -199,17 +199,26 @@ impl Swarm {
         }
         for spec in &mut desired.services {
             let image = pinned_images.get(unpinned_image_name(spec).unwrap_or_default());
-            match (image, current_with_same_image(spec)) {
-                (Some(image), current_spec) if current_spec.is_none() || image.is_resolved() => {
+            let current_spec = current_with_same_image(spec);
+            let running_image = current_spec.and_then(|it| it.task_template.container_spec.as_ref()?.image.as_deref());
+            let is_new_image = match image {
+                Some(image) => self.replaces_image(image, running_image).await?,
+                None => false,
+            };
+            match (image, current_spec) {
+                (Some(image), _) if is_new_image => {
                     set_image(spec, &image.name, &image.platforms);
-                    let warning = image.warning.clone();
+                    let warning = image.warning.as_ref().map(ToString::to_string);
                     desired.warnings.extend(warning.filter(|message| !desired.warnings.contains(message)));
                 }
                 (image, Some(current_spec)) => {
-                    let warning = image.map(|_| {
+                    let warning = image.and_then(|image| image.warning.clone()).map(|mut warning| {
                         let name = unpinned_image_name(spec).unwrap_or_default();
                         let service = spec.name.as_deref().unwrap_or_default();
-                        format!("image {name} could not be accessed on a registry: {service} keeps the one that it has")
+                        warning.text = format!(
+                            "image {name} could not be accessed on a registry: {service} keeps the one that it has"
+                        );
+                        warning.to_string()
                     });
                     desired.warnings.extend(warning);
                     let container = current_spec.task_template.container_spec.as_ref();
@@ -221,6 +230,20 @@ impl Swarm {
             }
         }
         Ok(())
+    }
+
+    /// Whether a service gets `image`. `running_image` is what it has under the same name. A strict deploy fails instead of guessing.
+    async fn replaces_image(&self, image: &PinnedImage, running_image: Option<&str>) -> Result<bool> {
+        let Some(running) = running_image.filter(|_| image.warning.is_some()) else { return Ok(true) };
+        let may_be_older = image.is_resolved() && running != image.name && self.may_be_from_registry(running).await;
+        if may_be_older && self.requires_lookups {
+            return Err(Error::conflict(format!(
+                "no registry provides the image, and a node's image would replace the registry's. Try again later, or write {} into \
+                 the stack file",
+                image.name
+            )));
+        }
+        Ok(image.is_resolved() && !may_be_older)
     }
 }
 

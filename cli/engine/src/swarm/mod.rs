@@ -6,6 +6,7 @@
 pub mod addresses;
 pub mod alerts;
 pub mod connectivity;
+mod encryption;
 mod engine_hooks;
 mod join;
 mod lock;

@@ -59,6 +59,35 @@ pub struct ListedRoute {
     pub from_labels: bool,
 }
 
+/// The result of [`Swarm::list_protected_routes`].
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct ProtectedRoutes {
+    /// The routes, sorted by host and path.
+    pub routes: Vec<ProtectedRoute>,
+    /// As in [`ListedRoutes`].
+    pub warnings: Vec<String>,
+}
+
+/// A route with its protection.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "PascalCase")]
+#[non_exhaustive]
+pub struct ProtectedRoute {
+    /// The route and its state.
+    #[serde(flatten)]
+    pub route: ListedRoute,
+    /// Its passwords, forward authentications and allow lists, or `none`. Empty if they are unknown.
+    pub protection: String,
+}
+
+impl From<ProtectedRoutes> for ListedRoutes {
+    fn from(list: ProtectedRoutes) -> Self {
+        Self { routes: list.routes.into_iter().map(|it| it.route).collect(), warnings: list.warnings }
+    }
+}
+
 impl From<RouteStatus> for ListedRoute {
     fn from(status: RouteStatus) -> Self {
         Self {
@@ -82,7 +111,7 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotAManager`].
     pub async fn list_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
-        self.filter_routes(filters, false).await
+        self.list_protected_routes(filters, false).await.map(Into::into)
     }
 
     /// As [`Swarm::list_routes`], but also connects to the tasks of converged services. If all tasks refuse connections on a port, the
@@ -91,32 +120,38 @@ impl Swarm {
     /// # Errors
     /// Same errors as [`Swarm::list_routes`].
     pub async fn list_and_probe_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
-        self.filter_routes(filters, true).await
+        self.list_protected_routes(filters, true).await.map(Into::into)
     }
 
-    async fn filter_routes(&self, filters: &Filters, should_probe: bool) -> Result<ListedRoutes> {
+    /// As [`Swarm::list_routes`] or, with `should_probe`, as [`Swarm::list_and_probe_routes`], with each route's protection.
+    ///
+    /// # Errors
+    /// Same errors as [`Swarm::list_routes`].
+    pub async fn list_protected_routes(&self, filters: &Filters, should_probe: bool) -> Result<ProtectedRoutes> {
         filters.reject_unknown_keys(&["error", "host", "name", "service", "tls"])?;
         filters.validate_values("tls", &["acme", "internal", "secret", "off"])?;
         let has_error = filters.flag("error")?;
-        let matches_filters = |route: &ListedRoute| {
+        let matches_filters = |ProtectedRoute { route, .. }: &ProtectedRoute| {
             filters.any_value_matches("host", |host| route.host.eq_ignore_ascii_case(host))
                 && filters.any_value_matches("name", |name| route.name.starts_with(name))
                 && filters
                     .any_value_matches("service", |service| route.service == service || route.service_id == service)
                 && filters.any_value_matches("tls", |tls_source| route.tls.starts_with(tls_source))
         };
-        let route_list = self.client().list_routes().await?;
-        let routes = route_list.routes.into_iter().map(ListedRoute::from).filter(matches_filters).collect();
-        let mut route_list = ListedRoutes { routes, warnings: route_list.warnings };
+        let (route_list, protections) = self.client().list_protected_routes().await?;
+        let routes = route_list.routes.into_iter().zip(protections);
+        let routes = routes.map(|(status, protection)| ProtectedRoute { route: status.into(), protection });
+        let mut route_list =
+            ProtectedRoutes { routes: routes.filter(matches_filters).collect(), warnings: route_list.warnings };
         if should_probe && let Err(reason) = self.mark_refused_routes(&mut route_list.routes).await {
             route_list.warnings.push(format!("cannot check the ports of the routes: {reason}"));
         }
-        route_list.routes.retain(|route| has_error.is_none_or(|has_error| has_error != route.error.is_empty()));
+        route_list.routes.retain(|it| has_error.is_none_or(|has_error| has_error != it.route.error.is_empty()));
         Ok(route_list)
     }
 
-    async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
-        let served_routes = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
+    async fn mark_refused_routes(&self, routes: &mut [ProtectedRoute]) -> std::result::Result<(), String> {
+        let served_routes = routes.iter().map(|it| &it.route).filter(|route| route.tasks > 0 && route.error.is_empty());
         let ids = Vec::from_iter(served_routes.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
         if ids.is_empty() {
             return Ok(());
@@ -125,10 +160,18 @@ impl Swarm {
             Ok(result) => result.map_err(|error| error.to_string())?,
             Err(_) => return Err("their tasks did not answer in time".into()),
         };
-        for route in routes.iter_mut().filter(|route| route.error.is_empty()) {
+        for route in routes.iter_mut().map(|it| &mut it.route).filter(|route| route.error.is_empty()) {
             route.error.extend(refused_ports.get(&(route.service_id.clone(), route.port.unwrap_or(0))).cloned());
         }
         Ok(())
+    }
+
+    /// Serves a route as the specs declare it now. Drops its kept protection or, if it has none, the meanings of its short names.
+    ///
+    /// # Errors
+    /// [`crate::ErrorKind::NotFound`] if there is no such route, [`crate::ErrorKind::NotAManager`].
+    pub async fn accept_route(&self, name: &str) -> Result<()> {
+        Ok(self.client().accept_route(name).await?)
     }
 
     /// The root certificate of the internal CA, in PEM.

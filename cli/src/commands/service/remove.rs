@@ -10,6 +10,8 @@ use crate::failure;
 pub(crate) fn remove_services(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        failure::for_each_name_async(&args.services, async |name| swarm.remove_service(name).await).await
+        let result = failure::for_each_name_async(&args.services, async |name| swarm.remove_service(name).await).await;
+        swarm.take_warnings().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        result
     })
 }

@@ -62,7 +62,7 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), wait_options) };
     let pull_options = context::registry_options()?;
     context::block_on(async {
-        let swarm = node.engine().swarm().await?;
+        let swarm = node.engine().swarm().await?.with_strict_images(wait_options.strict);
         let (prepared_stack, plan_hash) = match deploy_source {
             DeploySource::Files(project) => (
                 swarm.prepare_stack_with_images(&project, settings, &pull_options, &images).await?,
@@ -81,6 +81,8 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         // If the deploy did not start a release on the leader, only this CLI process can enforce a time limit.
         if !should_detach || args.fail_on_rollback || (started_release.release.is_none() && args.limits.is_set()) {
             wait_for_deploy(&swarm, &started_release, wait_options).await?;
+        } else if let Some(release) = &started_release.release {
+            wait::warn_of_blocked_services(release);
         }
         converge::warn_of_volumes(&swarm, &started_release.deployed.services, &plan_warnings).await;
         Ok(0)

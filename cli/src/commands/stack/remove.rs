@@ -23,6 +23,7 @@ pub(super) fn remove_stacks(node: &Node, args: &Remove) -> Result<i32> {
         let mut stopping_services = Vec::new();
         for stack in &args.stacks {
             stacks::check_name(stack)?;
+            print_warnings(&swarm.stack_removal_warnings(stack).await);
             let removed_stack = swarm.remove_stack(stack, &mut print_progress).await?;
             if removed_stack.count == 0 && volumes.removable.is_empty() {
                 eprintln!("Nothing found in stack: {stack}");

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use skep_engine::services::ListServices;
 use skep_engine::services::progress::{ServiceCheck, ServiceOutcome};
-use skep_engine::stacks::{Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState};
+use skep_engine::stacks::{
+    Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState, stack_filters,
+};
 use skep_engine::swarm::Swarm;
 use tokio::time::{Instant, sleep};
 
@@ -44,6 +47,7 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         }
     }
     release_follower.report(options)?;
+    warn_of_other_services(swarm, &release_follower.release).await;
     let settled_ids = release_follower.settled_services();
     // A rollback skips jobs, so "job complete" would be wrong.
     let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
@@ -51,6 +55,27 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         Ok(())
     } else {
         print_final_lines(swarm, &settled_ids).await
+    }
+}
+
+/// Names the changes that wait while an unchanged service has not converged, since they may wait for ever.
+pub(super) fn warn_of_blocked_services(release: &Release) {
+    let in_stage = |stage| release.services.iter().filter(move |service| service.stage() == stage);
+    if in_stage(ReleaseStage::Applied).any(|service| service.action() == ReleaseAction::Keep) {
+        for service in in_stage(ReleaseStage::Waiting).filter(|service| service.action() == ReleaseAction::Update) {
+            eprintln!("WARNING: service {} is not updated yet: it {}", service.name, printable::line(&service.message));
+        }
+    }
+}
+
+/// Names the stack's services that run although they are not of this release. A failed listing does not fail the deploy.
+async fn warn_of_other_services(swarm: &Swarm, release: &Release) {
+    let services =
+        swarm.list_services(&ListServices { filters: stack_filters(&release.stack) }).await.unwrap_or_default();
+    for service in services.iter().filter(|it| release.services.iter().all(|entry| entry.name != it.name())) {
+        if service.service_status.as_ref().is_some_and(|status| status.running_tasks > 0) {
+            eprintln!("WARNING: service {} still runs, and is not part of release {}", service.name(), release.number);
+        }
     }
 }
 
@@ -154,7 +179,7 @@ impl Follower<'_> {
 
     fn report(&self, options: WaitOptions) -> Result<()> {
         let release @ Release { number, stack, .. } = &self.release;
-        for service in release.services.iter().filter(|it| it.stage() == ReleaseStage::Done && !it.message.is_empty()) {
+        for service in release.services.iter().filter(|it| has_warning(it)) {
             eprintln!("WARNING: service {}: {}", service.name, printable::line(&service.message));
         }
         match (release.state(), &release.failure) {
@@ -176,6 +201,10 @@ impl Follower<'_> {
         }
         Ok(())
     }
+}
+
+fn has_warning(service: &ReleaseService) -> bool {
+    matches!(service.stage(), ReleaseStage::Done | ReleaseStage::Reverted) && !service.message.is_empty()
 }
 
 fn is_converging(service: &ReleaseService) -> bool {
@@ -257,6 +286,9 @@ fn describe_aftermath(release: &Release) -> String {
     }
     let stack = &release.stack;
     let conclusion = match (release.state(), release.previous_good) {
+        (ReleaseState::RolledBack, _) if release.services.iter().any(has_warning) => {
+            "The release was undone, except as the warnings say.".to_owned()
+        }
         (ReleaseState::RolledBack, 0) => "The services are as they were before this release.".to_owned(),
         // Other commands may have changed the stack since the last good release, so the message does not claim that this release is
         // running.
@@ -269,8 +301,10 @@ fn describe_aftermath(release: &Release) -> String {
         }
         (_, 0) => "The stack has no earlier good release.".to_owned(),
         (_, last_good) => {
+            let has_secrets = release.blobs.iter().any(|blob| blob.is_secret);
+            let note = if has_secrets { " Add --with-secrets if a secret has changed since." } else { "" };
             format!(
-                "The last good release is {last_good}: `skep stack rollback --to {last_good} {stack}` returns to it."
+                "The last good release is {last_good}: `skep stack rollback --to {last_good} {stack}` returns to it.{note}"
             )
         }
     };

@@ -86,6 +86,9 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     if is_recovery {
         warn_ignored_flags(args);
     }
+    if args.settings.encrypt == Some(true) {
+        node.engine().check_encryption_support()?;
+    }
     let agent_settings = agent_launch_settings(node)?;
     let init_result = context::block_on(async { Ok(node.engine().swarm_init(&request, &agent_settings).await?) })?;
     if is_recovery {
@@ -100,7 +103,16 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         context::block_on(async { Ok(apply_proxy_options.await?) })
             .context("the swarm exists, but lacks its settings for fronts: set them with `skep swarm update`")?;
     }
+    set_encryption(node, &args.settings)
+        .context("the swarm exists, but lacks --encrypt: set it with `skep swarm update`")?;
     Ok(status)
+}
+
+fn set_encryption(node: &Node, settings: &Settings) -> Result<()> {
+    let Some(is_on) = settings.encrypt else { return Ok(()) };
+    let warnings = context::block_on(async { Ok(node.engine().swarm().await?.set_encryption(is_on).await?) })?;
+    warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+    Ok(())
 }
 
 /// Warns of flags that `--force-new-cluster` ignores. They are not errors: after losing quorum, users may repeat the
@@ -170,8 +182,12 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
     };
     swarm_change.check()?;
     let options = proxy::proxy_options_from_flags(&args.settings.proxy);
+    set_encryption(node, &args.settings)?;
     let new_key = context::block_on(async {
-        Ok(node.engine().swarm().await?.change_with_proxy_options(swarm_change, options).await?)
+        let swarm = node.engine().swarm().await?;
+        let new_key = swarm.change_with_proxy_options(swarm_change, options).await?;
+        swarm.take_warnings().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        Ok(new_key)
     })?;
     output::print_line("Swarm updated.")?;
     if let Some(key) = new_key {

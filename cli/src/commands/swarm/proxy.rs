@@ -55,16 +55,15 @@ pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOption
         dns_solvers: to_option_list(&flags.acme_dns),
         eab_secret: flags.acme_eab.clone(),
     };
-    if options_change
-        .trusted_from
-        .iter()
-        .flat_map(|option_list| &option_list.values)
-        .any(|network| network.ends_with("/0"))
+    for (flag, values) in
+        [("--proxy-trusted-from", &flags.proxy_trusted_from), ("--proxy-protocol-from", &flags.proxy_protocol_from)]
     {
-        eprintln!(
-            "WARNING: with a /0 in --proxy-trusted-from, every client can choose its address, and so pass allow lists \
-             and rate limits. Name only the networks of your CDN or load balancer."
-        );
+        if to_option_list(values).is_some_and(|list| list.values.iter().any(|network| network.ends_with("/0"))) {
+            eprintln!(
+                "WARNING: with a /0 in {flag}, every client can choose its address, and so pass allow lists and rate limits. \
+                 Name only the networks of your CDN or load balancer."
+            );
+        }
     }
     (options_change != ProxyOptionsChange::default()).then_some(options_change)
 }

@@ -31,6 +31,7 @@ const CASES: &[Case] = &[
     ("node-network b", "locked", |s| s.health("b").network_error = "locked".into(), HEALTHY),
     ("tunnel a", "between a and b, c", |s| ["b", "c"].into_iter().for_each(|id| s.health(id).dead_tunnels = vec!["a".into()]), HEALTHY),
     ("tunnel a", "between a and b, c", |s| s.health("a").dead_tunnels = ["b", "c", "removed"].map(Into::into).into(), HEALTHY),
+    ("unencrypted swarm", "of ingress between", |s| { s.world.change_node("b", |it| it.data_path_addr = "203.0.113.1".into()); s.run(2) }, |s| s.world.change_node("b", |it| it.data_path_addr.clear())),
     ("disk b", "/data is 90% full", |s| s.health("b").disks[0].used_bytes = 99, HEALTHY),
     ("disk b", "100% of its inodes", |s| s.health("b").disks[0].used_inodes = 1, HEALTHY),
     ("disk b", "hangs", |s| s.health("b").disks[0].error = "hangs".into(), HEALTHY),

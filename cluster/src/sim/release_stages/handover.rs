@@ -102,29 +102,30 @@ fn stack_deploy_keeps_old_service_running_if_new_service_for_its_hostname_crashe
 }
 
 #[test]
-fn stack_deploy_prunes_obsolete_service_after_timeout_if_migration_job_never_ends() {
+fn stack_deploy_keeps_obsolete_service_while_migration_job_never_ends() {
     let mut site = Site::with(&[("old", one("v1"))]);
     site.start(&shop("endless", one("v2"))).unwrap();
     site.ticks(60);
     assert!(site.service("old").is_some());
     site.world.pass(600 * SECOND);
     site.ticks(2);
-    assert!(site.service("old").is_none());
+    assert_eq!(site.running("old"), ["v1"]);
 }
 
 #[test]
-fn stack_rollback_preserves_routes_added_by_service_update_and_drops_deployed_routes() {
+fn atomic_rollback_keeps_routes_added_by_service_update_and_drops_deployed_routes() {
     const ADDED: [&str; 2] = ["a.test/admin:80,allow=10.0.0.0/8", "a.test:80,allow=10.0.0.0/8"];
     let mut site = Site::with(&[("web", routed("v1", "a.test"))]);
     let mut web = routed("v2", "b.test");
     assert_eq!(site.deploy(&[("web", web.clone()), ("new", one("missing"))]), ReleaseState::Failed);
     site.world.update_service(&site.id("web"), |spec| spec.routes.push(ADDED[0].into())).unwrap();
-    web.routes.push(ADDED[0].into());
+    web.routes.extend([ADDED[0].into(), "c.test:80".into()]);
     site.options.atomic = true;
     site.start(&[("web", web), ("new", one("bad"))]).unwrap();
     site.world.update_service(&site.id("web"), |spec| spec.routes.push(ADDED[1].into())).unwrap();
-    let expected = site.service("web").unwrap().spec.routes[1..].to_vec();
-    assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v1"]));
+    let mut expected = site.service("web").unwrap().spec.routes.clone();
+    expected.retain(|route| !route.starts_with("c.test"));
+    assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v2"]));
     assert_eq!(site.service("web").unwrap().spec.routes, expected);
     let removed = site.release().services.iter().find(|entry| entry.name == "new").unwrap();
     assert_eq!((removed.action(), removed.stage()), (crate::api::ReleaseAction::Create, ReleaseStage::Reverted));

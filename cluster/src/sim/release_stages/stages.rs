@@ -141,21 +141,23 @@ fn new_stack_deploy_cancels_pending_one_and_outdated_deploy_request_is_rejected(
 }
 
 #[test]
-fn atomic_stack_deploy_rolls_back_to_last_successful_version_without_rerunning_jobs() {
+fn atomic_stack_deploy_rolls_back_to_what_served_without_rerunning_jobs() {
     let file = |migration, app| [shop(migration, one(app)), vec![("worker", with_config(one("w")))]].concat();
     let mut site = Site::new();
     site.put_blob(BlobKind::Config, "conf", "1");
     assert_eq!(site.deploy(&file("m1", "v1")), ReleaseState::Succeeded);
     let specs = |site: &Site| ["migrate", "app", "worker"].map(|name| site.service(name).unwrap().spec.clone());
-    let good = specs(&site);
+    let mut good = specs(&site);
     site.put_blob(BlobKind::Config, "conf", "2");
     assert_eq!(site.deploy(&file("bad", "v2")), ReleaseState::Failed);
+    good[2].task.container.configs[0].version = 2;
+    site.put_blob(BlobKind::Config, "conf", "3");
     site.options.atomic = true;
     site.world.set_fate("m1", Fate::Fails);
     assert_eq!(site.deploy(&[file("m2", "v3"), vec![("new", one("missing"))]].concat()), ReleaseState::RolledBack);
     assert_eq!(site.failure(), ("new", ReleaseFailureKind::NoProgress));
     assert_eq!((specs(&site), site.running("app"), site.service("new")), (good, vec!["v1"], None));
-    assert_eq!(site.world.view.blobs_named("conf").next().unwrap().version, 1);
+    assert_eq!(site.world.view.blobs_named("conf").next().unwrap().version, 2);
 }
 
 #[test]
@@ -212,4 +214,59 @@ fn atomic_stack_deploy_rolls_back_if_an_already_updated_service_starts_crash_loo
         site.world.machines[task.node_id.as_str()].with(&task.id, |it| (it.running, it.exit_code) = (false, 1));
     }
     assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v1"]));
+}
+
+#[test]
+fn atomic_release_returns_to_what_served_although_no_release_has_succeeded_since() {
+    let mut homeless = one("x");
+    homeless.task.placement.constraints = vec!["node.hostname==nowhere".into()];
+    let mut site = Site::with(&[("web", one("v1"))]);
+    site.options = ReleaseOptions::default();
+    for image in ["v2", "v3"] {
+        site.start(&[("web", one(image)), ("other", homeless.clone())]).unwrap();
+        site.ticks(30);
+    }
+    site.options = ReleaseOptions { atomic: true, progress_timeout_ns: 20 * SECOND, ..ReleaseOptions::default() };
+    assert_eq!(site.deploy(&[("web", one("v4")), ("other", homeless)]), ReleaseState::RolledBack);
+    assert_eq!(site.running("web"), ["v3"]);
+}
+
+#[test]
+fn atomic_rollback_of_a_start_first_update_keeps_the_service_up() {
+    let web = |image| with_policy(one(image), UpdateOrder::StartFirst, UpdateFailureAction::Pause);
+    let file = |image, worker| [("web", web(image)), ("worker", after(one(worker), "web", Healthy))];
+    let mut site = Site::with(&file("v1", "v1"));
+    site.options.atomic = true;
+    site.start(&file("v2", "bad")).unwrap();
+    assert_eq!(site.finish_checking(|site| assert!(!site.running("web").is_empty())), ReleaseState::RolledBack);
+    assert_eq!(site.running("web"), ["v1"]);
+}
+
+#[test]
+fn config_that_tasks_get_in_place_waits_for_the_migration() {
+    let mut app = with_config(one("v1"));
+    app.task.container.configs[0].on_change = "none".into();
+    let mut site = Site::new();
+    let content = |site: &Site| {
+        let containers = site.world.machines.values().flat_map(|machine| machine.containers().into_values());
+        Vec::from_iter(containers.filter(|it| it.running && it.image == "v1").flat_map(|it| it.blobs[0].data.to_vec()))
+    };
+    site.put_blob(BlobKind::Config, "conf", "1");
+    assert_eq!(site.deploy(&shop("m1", app.clone())), ReleaseState::Succeeded);
+    site.put_blob(BlobKind::Config, "conf", "2");
+    site.start(&shop("missing", app.clone())).unwrap();
+    assert_eq!(site.finish_checking(|site| assert_eq!(content(site), b"1")), ReleaseState::Failed);
+    site.put_blob(BlobKind::Config, "conf", "2");
+    assert_eq!(site.deploy(&shop("m2", app)), ReleaseState::Succeeded);
+    assert_eq!(content(&site), b"2");
+}
+
+#[test]
+fn release_names_the_task_that_a_paused_node_keeps_at_the_old_version() {
+    let global = |image| ServiceSpec { mode: Mode::Global, ..one(image) };
+    let mut site = Site::with(&[("web", global("v1"))]);
+    site.world.set_availability("node1", crate::model::NodeAvailability::Pause).unwrap();
+    assert_eq!(site.deploy(&[("web", global("v2"))]), ReleaseState::Succeeded);
+    let message = &site.release().services[0].message;
+    assert!(message.contains("another version") && message.contains("node1, which takes no new tasks"), "{message}");
 }

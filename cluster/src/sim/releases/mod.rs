@@ -15,7 +15,7 @@ use self::stack::{FAILURES, SERVICES};
 use crate::api::ReleaseState;
 use crate::store::{LEVEL, RECORDS_SINCE};
 
-const DEFAULT_SEEDS: u64 = 4;
+const DEFAULT_SEEDS: u64 = 8;
 const DEPLOYS_PER_SEED: usize = 5;
 
 fn seeds() -> Range<u64> {
@@ -36,6 +36,7 @@ fn run_random_deploys(seed: u64, level: u32, methods: &[Method]) {
         // Otherwise the next deploy overtakes this one.
         if scenario.pick(&[true, true, false]) {
             scenario.settle();
+            scenario.maybe_edit_by_hand();
         }
     }
     scenario.settle();
@@ -44,7 +45,13 @@ fn run_random_deploys(seed: u64, level: u32, methods: &[Method]) {
 
 #[test]
 fn random_releases_start_only_admitted_specs_and_keep_services_up() {
-    seeds().for_each(|seed| run_random_deploys(seed, LEVEL, &[Method::Release, Method::AtomicRelease]));
+    seeds().for_each(|seed| {
+        run_random_deploys(
+            seed,
+            LEVEL,
+            &[Method::Release, Method::PlainRelease, Method::AtomicRelease, Method::AtomicRelease],
+        )
+    });
 }
 
 #[test]

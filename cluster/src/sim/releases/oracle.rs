@@ -8,6 +8,9 @@ use crate::sim::{Container, Fate, World};
 /// How long a service may be down after the last fault: a restart delay, and the steps of a few tasks.
 const DOWN_SECONDS_MAX: usize = 30;
 
+/// The images of each service's healthy containers, each with the content of its config.
+pub(super) type Serving = BTreeMap<String, BTreeSet<(String, String)>>;
+
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) files: Vec<File>,
@@ -71,6 +74,37 @@ impl Oracle {
 
     pub(super) fn note_fault(&mut self) {
         self.down_seconds.values_mut().for_each(|seconds| *seconds = 0);
+    }
+
+    pub(super) fn serving(&self, world: &World) -> Serving {
+        let mut serving = Serving::new();
+        for container in containers(world).filter(|it| it.running && self.behaviours[&it.image] == Fate::Runs) {
+            let config = container.blobs.iter().map(|blob| String::from_utf8_lossy(&blob.data)).collect();
+            serving.entry(service_of(&container.image).to_owned()).or_default().insert((container.image, config));
+        }
+        serving
+    }
+
+    /// Checks that what serves after an atomic rollback has served before the deploy.
+    pub(super) fn expect_restored(&self, world: &World, before: &Serving) {
+        let now = self.serving(world);
+        for (name, versions) in before {
+            assert!(
+                now.get(name).is_some_and(|it| it.is_subset(versions)),
+                "{name} was {versions:?}, and is {:?}",
+                now.get(name)
+            );
+        }
+    }
+
+    /// Checks at the moment of a release's success that it names each service which still runs another image or config.
+    pub(super) fn expect_named_exceptions(&self, world: &World, file: &File, named: &[&str]) {
+        for (name, versions) in self.serving(world).iter().filter(|(name, _)| !named.contains(&name.as_str())) {
+            let Some(image) = file.get(name.as_str()) else { continue };
+            let is_new =
+                |(running, config): &(String, String)| running == image && (config.is_empty() || config == image);
+            assert!(versions.iter().all(is_new), "the release has succeeded, and {name} runs {versions:?}");
+        }
     }
 
     /// Checks that the file's services run, and nothing else.

@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use futures::FutureExt;
 use tonic::Request;
 
-use super::oracle::Oracle;
-use super::stack::{FAILURES, File, SERVICES, STACK, good_fate, random_spec};
+use super::oracle::{Oracle, Serving};
+use super::stack::{CONFIG, FAILURES, File, SERVICES, STACK, good_fate, random_spec};
 use crate::api::control_server::Control;
 use crate::api::release_control_server::ReleaseControl;
 use crate::api::trial::Change;
 use crate::api::{
-    CreateServiceRequest, Release, ReleaseOptions, ReleaseState, RemoveServiceRequest, StartReleaseRequest, Trial,
-    UpdateServiceRequest,
+    CreateBlobRequest, CreateServiceRequest, Release, ReleaseOptions, ReleaseState, RemoveServiceRequest,
+    StartReleaseRequest, Trial, UpdateBlobRequest, UpdateServiceRequest,
 };
 use crate::control::{ControlService, ReleaseDriver};
-use crate::model::{Mode, NodeAvailability, Phase, Service, ServiceSpec};
+use crate::model::{Annotations, BlobKind, Mode, NodeAvailability, Phase, Service, ServiceSpec};
 use crate::sim::{Fate, SECOND, World, scale};
 use crate::store::Store;
+use crate::store::releases::STACK_LABEL;
 
 /// Faults spare the third node.
 const FAULTY_NODES: [&str; 2] = ["node0", "node1"];
@@ -27,6 +28,8 @@ const TIMEOUT_SECONDS: usize = 150;
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Method {
     Release,
+    /// A release without time limits, which may never end.
+    PlainRelease,
     AtomicRelease,
     /// One request for each service, as through Docker's API.
     Updates,
@@ -37,6 +40,7 @@ enum Fault {
     KillTasks(&'static str),
     LoseNode(&'static str),
     Drain(&'static str),
+    Pause(&'static str),
     ChangeLeader,
     ScaleApi(u64),
 }
@@ -48,6 +52,10 @@ pub(super) struct Scenario {
     specs: BTreeMap<&'static str, ServiceSpec>,
     last_good: File,
     last_deployed: File,
+    method: Method,
+    /// What served when the last deploy began, unless tasks were being replaced then.
+    served_before: Serving,
+    is_steady: bool,
     log: Vec<String>,
 }
 
@@ -61,6 +69,9 @@ impl Scenario {
             specs: SERVICES.into_iter().map(|name| (name, random_spec(&world, name))).collect(),
             last_good: File::new(),
             last_deployed: File::new(),
+            method,
+            served_before: Serving::new(),
+            is_steady: false,
             log: vec![format!("seed {seed}, level {level}")],
             world,
         };
@@ -145,6 +156,31 @@ impl Scenario {
             .then(|| Change::UpdateService(UpdateServiceRequest { r#ref, version, spec, ..Default::default() }))
     }
 
+    fn plan_config(&self, file: &File) -> Change {
+        let (kind, data) = (BlobKind::Config.into(), file["api"].clone().into_bytes().into());
+        let annotations =
+            Some(Annotations { name: CONFIG.into(), labels: [(STACK_LABEL.into(), STACK.into())].into() });
+        match self.world.view.blobs_named(CONFIG).next() {
+            Some(_) => Change::UpdateBlob(UpdateBlobRequest { kind, r#ref: CONFIG.into(), data, ..Default::default() }),
+            None => Change::CreateBlob(CreateBlobRequest { kind, annotations, data, ..Default::default() }),
+        }
+    }
+
+    /// Gives the cache another good image with `service update`.
+    pub(super) fn maybe_edit_by_hand(&mut self) {
+        if self.world.below(3) == 0 && self.state() != Some(ReleaseState::Running) {
+            let file = File::from_iter(self.new_file(&["cache"]).into_iter().filter(|(name, _)| *name == "cache"));
+            self.note(&format!("service update to {}", file["cache"]));
+            let id = self.service("cache").unwrap().id.clone();
+            self.oracle
+                .files
+                .push(File::from_iter(self.oracle.files.last().unwrap().clone().into_iter().chain(file.clone())));
+            self.world.update_service(&id, |spec| spec.task.container.image.clone_from(&file["cache"])).unwrap();
+            self.last_good.extend(file);
+            self.ticks(40);
+        }
+    }
+
     pub(super) fn deploy(&mut self, file: File, method: Method) {
         let images = Vec::from_iter(file.values().map(|image| format!("{image} {:?}", self.oracle.behaviours[image])));
         self.note(&format!("{method:?} of {}", images.join(", ")));
@@ -154,7 +190,15 @@ impl Scenario {
             progress_timeout_ns: 40 * SECOND,
             ..ReleaseOptions::default()
         };
-        let mut request = StartReleaseRequest { stack: STACK.into(), options: Some(options), ..Default::default() };
+        let options = Some(if method == Method::PlainRelease { ReleaseOptions::default() } else { options });
+        let mut request = StartReleaseRequest { stack: STACK.into(), options, ..Default::default() };
+        self.served_before =
+            if std::mem::take(&mut self.is_steady) { self.oracle.serving(&self.world) } else { Serving::new() };
+        self.method = method;
+        match self.plan_config(&file) {
+            change if method == Method::Updates => self.apply(change),
+            change => request.changes.push(Trial { change: Some(change) }),
+        }
         for name in SERVICES {
             match self.plan(name, &file) {
                 Some(change) if method == Method::Updates => self.apply(change),
@@ -169,6 +213,9 @@ impl Scenario {
         }
         self.oracle.add_file(file.clone());
         self.oracle.note_fault();
+        if self.state() == Some(ReleaseState::Succeeded) {
+            self.last_good.clone_from(&file);
+        }
         self.last_deployed = file;
     }
 
@@ -177,6 +224,8 @@ impl Scenario {
             Change::CreateService(request) => Control::create_service(control, Request::new(request)).await.map(drop),
             Change::UpdateService(request) => Control::update_service(control, Request::new(request)).await.map(drop),
             Change::RemoveService(request) => Control::remove_service(control, Request::new(request)).await.map(drop),
+            Change::CreateBlob(request) => Control::create_blob(control, Request::new(request)).await.map(drop),
+            Change::UpdateBlob(request) => Control::update_blob(control, Request::new(request)).await.map(drop),
             other => unreachable!("{other:?}"),
         };
         self.world.call_control(|control| call(control).now_or_never()).unwrap();
@@ -185,8 +234,16 @@ impl Scenario {
     pub(super) fn inject_fault(&mut self) {
         let (kill, node) = (Fault::KillTasks(self.pick(&SERVICES)), self.pick(&FAULTY_NODES));
         let scaling = Fault::ScaleApi(self.pick(&[1, 2, 3]));
-        let fault =
-            self.pick(&[kill, kill, kill, Fault::LoseNode(node), Fault::Drain(node), Fault::ChangeLeader, scaling]);
+        let fault = self.pick(&[
+            kill,
+            kill,
+            kill,
+            Fault::LoseNode(node),
+            Fault::Drain(node),
+            Fault::Pause(node),
+            Fault::ChangeLeader,
+            scaling,
+        ]);
         self.note(&format!("{fault:?}"));
         self.oracle.note_fault();
         match fault {
@@ -201,6 +258,7 @@ impl Scenario {
             }
             Fault::LoseNode(node) => self.world.cut(node),
             Fault::Drain(node) => self.world.set_availability(node, NodeAvailability::Drain).unwrap(),
+            Fault::Pause(node) => self.world.set_availability(node, NodeAvailability::Pause).unwrap(),
             Fault::ChangeLeader => {
                 self.world.change_leader(self.pick(&[0, 3600 * SECOND]));
                 self.driver = self.world.control.release_driver();
@@ -232,7 +290,12 @@ impl Scenario {
                 self.note(&format!("{:?}: {:?}", self.state(), self.release().unwrap().failure));
             }
             match self.state() {
-                Some(ReleaseState::Succeeded) => self.last_good.clone_from(&self.last_deployed),
+                Some(ReleaseState::Succeeded) if self.state() != before => {
+                    let entries = self.release().unwrap().services.iter().filter(|entry| !entry.message.is_empty());
+                    let named = Vec::from_iter(entries.map(|entry| entry.name.as_str()));
+                    self.oracle.expect_named_exceptions(&self.world, &self.last_deployed, &named);
+                    self.last_good.clone_from(&self.last_deployed);
+                }
                 Some(ReleaseState::RollingBack | ReleaseState::RolledBack) if self.state() != before => {
                     self.oracle.add_file(self.last_good.clone());
                 }
@@ -247,18 +310,27 @@ impl Scenario {
     pub(super) fn settle(&mut self) -> Option<ReleaseState> {
         let mut seconds = 0;
         while matches!(self.state(), Some(ReleaseState::Running | ReleaseState::RollingBack)) {
+            if self.method == Method::PlainRelease && seconds == TIMEOUT_SECONDS {
+                break;
+            }
             assert!(seconds < 3 * TIMEOUT_SECONDS, "the release does not end");
             self.ticks(1);
             seconds += 1;
         }
+        let was_cut_short = self.state() == Some(ReleaseState::Running);
         for node in FAULTY_NODES {
             self.world.heal(node);
             self.world.set_availability(node, NodeAvailability::Active).unwrap();
         }
         self.ticks(if self.state().is_some() { 35 } else { 100 });
-        if matches!(self.state(), Some(ReleaseState::Succeeded | ReleaseState::RolledBack)) {
-            self.oracle.expect_running(&self.world, &self.last_good);
+        match self.state() {
+            Some(ReleaseState::Succeeded) if !was_cut_short => self.oracle.expect_running(&self.world, &self.last_good),
+            Some(ReleaseState::RolledBack) => {
+                self.oracle.expect_restored(&self.world, &std::mem::take(&mut self.served_before))
+            }
+            _ => {}
         }
+        self.is_steady = self.world.view.services().values().all(|service| !service.phase().is_active());
         self.state()
     }
 }

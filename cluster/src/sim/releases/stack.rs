@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{DependencyCondition, Mode, ServiceSpec, UpdateFailureAction, UpdateOrder};
+use crate::model::{BlobReference, DependencyCondition, Mode, ServiceSpec, UpdateFailureAction, UpdateOrder};
 use crate::sim::admission::{cron, job, with_policy};
 use crate::sim::order::after;
 use crate::sim::{Fate, SECOND, World, replicated};
 
 pub(super) const STACK: &str = "shop";
+/// The API's running tasks get it in place. Its content is the name of the file's image for the API.
+pub(super) const CONFIG: &str = "conf";
 /// In dependency order. Only some files have the worker.
 pub(super) const SERVICES: [&str; 7] = ["db", "migrate", "api", "web", "worker", "report", "cache"];
 pub(super) const FAILURES: [Fate; 4] = [Fate::NeverReady, Fate::Fails, Fate::IsRejected, Fate::FailsToStart];
@@ -45,6 +47,15 @@ pub(super) fn random_spec(world: &World, name: &str) -> ServiceSpec {
         _ => with_policy(replicated(1 + world.below(2) as u64, ""), order, action),
     };
     spec.task.restart.get_or_insert_default().delay_max_ns = Some(10 * SECOND);
+    if name == "api" {
+        let on_change = "signal=HUP".to_owned();
+        spec.task.container.configs.push(BlobReference {
+            name: CONFIG.into(),
+            target: "/c".into(),
+            on_change,
+            ..Default::default()
+        });
+    }
     spec.annotations.name = name.into();
     spec.annotations.labels.insert("com.docker.stack.namespace".into(), STACK.into());
     match dependency_of(name) {

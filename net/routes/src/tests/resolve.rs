@@ -61,7 +61,7 @@ fn a_stored_route_with_an_unknown_option_blocks_its_path() {
 }
 
 #[test]
-fn forward_auth_host_resolves_by_exact_service_name_then_same_stack_then_any_stack() {
+fn forward_auth_host_resolves_in_same_stack_then_by_exact_service_name_then_in_any_stack() {
     let find = |url: &str, others: &[&str]| {
         let mut all = vec![service("shop_web", &[&format!("a:80,forward-auth={url}")], "")];
         assert!(all[0].errors().is_empty());
@@ -73,7 +73,8 @@ fn forward_auth_host_resolves_by_exact_service_name_then_same_stack_then_any_sta
             format!("{} {:?}", target.service_id, ports(&resolved, &target.service_id))
         })
     };
-    assert_eq!(find("http://auth:9/check", &["x_auth", "shop_auth", "Auth"]), "Auth {9}");
+    assert_eq!(find("http://auth:9/check", &["x_auth", "shop_auth", "Auth"]), "shop_auth {9}");
+    assert_eq!(find("http://auth:9/check", &["x_auth", "Auth"]), "Auth {9}");
     assert_eq!(find("http://auth", &["x_auth", "shop_auth"]), "shop_auth {80}");
     assert_eq!(find("http://tasks.auth", &["x_auth"]), "x_auth {80}");
     assert_eq!(find("http://auth.example.com", &["auth"]), "external");

@@ -194,7 +194,11 @@ fn certificate_is_ordered_only_if_traefik_router_names_a_resolver() {
     let dns = |domain: &str| Context { dns_domains: vec![domain.into()], ..Context::default() };
     let wildcard = "R.r.tls.certresolver=le; R.r.tls.domains[0].main=ba.com; R.r.tls.domains[0].sans=*.ba.com";
     let below = format!("{wildcard}; R.r.service=api@internal; R.s.rule=Host(`x.ba.com`); R.s.tls=true");
+    let kept = |context| Context { acme_hosts: ["*.ba.com".into()].into(), ..context };
+    let without_wildcard = "R.s.rule=Host(`x.ba.com`); R.s.tls=true";
     for (context, labels, expected) in [
+        (&kept(dns("ba.com")), without_wildcard, "*.ba.com=acme a.com=acme x.ba.com=acme"),
+        (&kept(plain.clone()), without_wildcard, "a.com=acme x.ba.com=internal"),
         (&plain, "", "a.com=acme"),
         (&plain, "R.r.tls=true", "a.com=internal"),
         (&plain, "R.r.tls.certresolver=undefined", "a.com=internal"),

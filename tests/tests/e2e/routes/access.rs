@@ -58,22 +58,6 @@ fn route_basic_auth_follows_updates_of_its_secret() {
 }
 
 #[test]
-fn a_protected_route_is_not_public_while_it_moves_to_another_service() {
-    let lab = Lab::new(1).unwrap().patient();
-    let (site, one, url) = (Site::new(&lab, 1), lab.node(1), "https://web.internal/admin");
-    let route = "--route web.internal/admin:80,allow=192.0.2.0/24";
-    site.create("web", &format!("--route web.internal:80 {route}"));
-    site.wait(one, WEB, 200);
-    site.run("service update -d --route-rm web.internal/admin web");
-    let between = wait_until(LIMIT, "the removal", || {
-        Some(site.request(one, url)).filter(|response| response.status() != 403).ok_or(String::new())
-    });
-    between.assert(503, &["This route is being changed."]);
-    site.create("admin", route);
-    site.wait(one, url, 403);
-}
-
-#[test]
 fn forward_auth_works_with_service_or_external_server() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));

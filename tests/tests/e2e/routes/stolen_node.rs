@@ -46,13 +46,18 @@ fn replace_credentials(site: &Site<'_>, role: &str, assert_refused: impl Fn(&Nod
     site.wait_everywhere(SHOP);
     let serial = |node| site.certificate_field(node, SHOP, "Serial Number");
     let (old_serial, token) = (serial(stolen), site.run(&format!("swarm join-token -q {role}")));
+    site.create("inner", "--constraint node.hostname==node1 --route inner.internal:80");
+    site.wait_everywhere("https://inner.internal/");
     stolen.kill_agent();
+    site.request(stolen, "https://inner.internal/").assert(200, &[]);
 
     follow_section(lab, "Isolate a node");
     for port in [2377, 7946] {
         let target = (one.address, port).into();
         stolen.namespace.inside(move || Ok(TcpStream::connect_timeout(&target, Duration::from_secs(1))?)).unwrap_err();
     }
+    assert_ne!(site.request(stolen, "--max-time 3 https://inner.internal/").status(), 200, "the tunnel is open");
+    site.request(lab.node(2), "https://inner.internal/").assert(200, &[]);
     follow_section(lab, &format!("A stolen {role}"));
     one.namespace.tool(&["nft", "delete", "table", "inet", "quarantine"]).unwrap();
 
