@@ -29,7 +29,7 @@ groups:
           summary: "{{ $labels.kind }}: {{ $labels.object }}"
           description: "Run `skep status --kind {{ $labels.kind }}` for the cause and the remedy."
       - alert: SkepProblem
-        expr: max by (job, kind, object, id, stack) (max_over_time(skep_problem{silenced="false", kind=~"quorum|node-certificate|backup-overdue|route-certificate|alert-target"}[1m]))
+        expr: max by (job, kind, object, id, stack) (max_over_time(skep_problem{silenced="false", kind=~"quorum|unencrypted|node-certificate|backup-overdue|route-certificate|alert-target"}[1m]))
         for: 5m
         labels:
           delay: 5m
