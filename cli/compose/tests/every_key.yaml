@@ -312,7 +312,7 @@ services:
         failure_action: continue
         max_failure_ratio: 0.5
         monitor: 10s
-        order: start-first
+        order: stop-first
         parallelism: 2
       update_config:
         delay: 5s
