@@ -47,9 +47,8 @@ pub(crate) fn find_chain_dropping(
     for payload in socket.dump_all(encode::message_of_any_family(encode::NFT_MSG_GETCHAIN))? {
         let chain = Attributes::after_header(&payload, HEADER);
         let family = FAMILIES[..2].iter().find(|(number, _)| payload.first() == Some(number));
-        let Some(&(family, family_name)) = family.filter(|_| hook_of(chain) == Some(Hook::Input as u32)) else {
-            continue;
-        };
+        let is_on_the_way = [Hook::Prerouting, Hook::Input].into_iter().any(|hook| hook_of(chain) == Some(hook as u32));
+        let Some(&(family, family_name)) = family.filter(|_| is_on_the_way) else { continue };
         let table = string_of(chain, NFTA_CHAIN_TABLE);
         let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, family);
         request.string_attribute(NFTA_RULE_TABLE, &table);

@@ -111,6 +111,8 @@ fn a_rule_that_drops_a_proxy_port_for_every_client_is_reported() {
             run("iptables-nft", &Vec::from_iter("-A INPUT -p tcp".split(' ').chain(rule.split(' '))));
             assert_eq!(closed(), expected, "{rule}");
         }
+        run("iptables-nft", &Vec::from_iter("-t raw -A PREROUTING -p tcp --dport 443 -j DROP".split(' ')));
+        assert_eq!(closed(), 1, "before routing");
     });
 }
 
