@@ -204,6 +204,17 @@ fn stack_tasks_run_post_start_and_pre_stop_hooks() {
     assert!(hook_log().starts_with("begun\nends\nbegun\nends\n"), "{}", hook_log());
 }
 
+#[test]
+fn swarm_leave_runs_the_pre_stop_hooks_of_its_tasks() {
+    let lab = Lab::new(1).unwrap();
+    swarm::form(&lab, 1);
+    let project = Project::written(&lab, "hooks", HOOKS);
+    fs::create_dir(project.directory.join("said")).unwrap();
+    project.run(&["stack", "deploy", "-c", "compose.yaml", "--detach=false", "hooks"]).ok();
+    project.run(&["swarm", "leave", "--force"]).ok();
+    assert_eq!(fs::read_to_string(project.directory.join("said/log")).unwrap(), "begun\nends\n");
+}
+
 /// One service is built locally, with its own image name and a port; the other uses a registry image.
 const TYPED: &str = "x-idle: &idle {command: sleep 1000, stop_signal: SIGKILL}\nservices:\n  db: {<<: *idle, image: busybox}\n  \
                      web:\n    <<: *idle\n    image: typed-web\n    build: .\n    ports: [\"127.0.0.1:8070:80\"]\n";

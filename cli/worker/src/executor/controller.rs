@@ -431,6 +431,7 @@ impl Controller for TaskController {
                 remove_container(&executor.runtime, &id)?;
             }
             executor.set_task_container(&task, None);
+            executor.lock_tasks_with_hooks().remove(&task.id);
             Ok(())
         };
         self.executor.removals.run_with_permit(removal_work).await

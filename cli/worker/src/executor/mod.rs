@@ -100,6 +100,8 @@ struct ExecutorState {
     runtime: Runtime,
     /// Container IDs by task, loaded on first use. Only the executor creates task containers.
     containers: Mutex<Option<HashMap<TaskId, String>>>,
+    /// The tasks that have `pre_stop` hooks, for the stop when the node leaves the swarm.
+    tasks_with_hooks: Mutex<HashMap<TaskId, Arc<Task>>>,
     /// The networks assigned to this node.
     networks: Mutex<Networks>,
     /// The cached endpoints and services of the networks that are assigned to this node.
@@ -239,6 +241,7 @@ impl NodeExecutor {
             pulls: image_puller,
             tried: Arc::default(),
             has_left: RwLock::default(),
+            tasks_with_hooks: Mutex::default(),
         };
         let state = Arc::new(state);
         let http_settings = ClientSettings::new(certificate_bundle);
@@ -355,6 +358,10 @@ impl ExecutorState {
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(from_runtime_error(error)),
         }
+    }
+
+    fn lock_tasks_with_hooks(&self) -> MutexGuard<'_, HashMap<TaskId, Arc<Task>>> {
+        self.tasks_with_hooks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a task's current container.
@@ -525,6 +532,9 @@ impl Executor for NodeExecutor {
     }
 
     fn controller(&self, task: &Arc<Task>) -> Arc<dyn Controller> {
+        if !task.spec.container.pre_stop.is_empty() {
+            self.state.lock_tasks_with_hooks().insert(task.id.clone(), Arc::clone(task));
+        }
         Arc::new(controller::TaskController::new(Arc::clone(&self.state), Arc::clone(task)))
     }
 
@@ -603,7 +613,7 @@ impl Executor for NodeExecutor {
 
     async fn leave(&self) -> Result<(), ExecutorError> {
         self.volumes.release_all().await;
-        let (state, engine) = (Arc::clone(&self.state), self.engine.clone());
+        let (state, engine, tokio) = (Arc::clone(&self.state), self.engine.clone(), tokio::runtime::Handle::current());
         run_on_blocking_pool(move || {
             let mut has_left_swarm = state.has_left.write().unwrap_or_else(PoisonError::into_inner);
             *has_left_swarm = true;
@@ -615,7 +625,14 @@ impl Executor for NodeExecutor {
             state.runtime.net().drain_local_tasks();
             let containers = state.runtime.containers_with_label(TASK_LABEL).map_err(from_runtime_error)?;
             // All tasks get their grace periods at the same time. The removal kills one that could not be stopped.
-            parallel::each(&containers, usize::MAX, |(_, id)| state.runtime.stop(id, &StopOptions::default()), drop);
+            let tasks_with_hooks = std::mem::take(&mut *state.lock_tasks_with_hooks());
+            let stop = |(task_id, id): &(String, String)| {
+                let run_hooks =
+                    |task: &Arc<Task>| tokio.block_on(hooks::run_pre_stop_hooks(&state, id, &task.spec.container));
+                let timeout = tasks_with_hooks.get(task_id.as_str()).map(run_hooks);
+                state.runtime.stop(id, &StopOptions { signal: None, timeout })
+            };
+            parallel::each(&containers, usize::MAX, stop, drop);
             // A container that cannot be removed does not block the removal of the others or of the networks.
             let mut removal_results = Vec::with_capacity(containers.len());
             parallel::each(
