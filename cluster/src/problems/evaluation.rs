@@ -107,6 +107,10 @@ impl Evaluation {
         })
     }
 
+    pub(super) fn has(&self, kind: Kind, object_id: &str) -> bool {
+        self.collected.contains_key(&(kind, object_id.to_owned()))
+    }
+
     /// Adds a problem, unless the object has one of this kind already.
     pub(super) fn add(
         &mut self,

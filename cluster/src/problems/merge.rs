@@ -83,9 +83,14 @@ fn combine(members: &[Problem]) -> Option<Problem> {
         (true, false) => format!("route {}: {}", other.object, other.cause),
         (false, _) => other.cause.clone(),
     };
-    let causes = [first.cause.clone()].into_iter().chain(others.iter().map(describe)).unique().collect_vec();
-    let is_quoted = |cause: &String| causes.iter().any(|other| other != cause && other.contains(cause));
-    let cause = causes.iter().filter(|cause| !is_quoted(cause)).join("; ");
-    let remedy = members.iter().rev().map(|member| &member.remedy).unique().join("; otherwise ");
+    let cause = join_distinct([first.cause.clone()].into_iter().chain(others.iter().map(describe)), "; ");
+    let remedy = join_distinct(members.iter().rev().map(|member| member.remedy.clone()), "; otherwise ");
     Some(Problem { cause: one_line(&cause), remedy: one_line(&remedy), ..first.clone() })
+}
+
+/// Joins the texts that no other one contains.
+fn join_distinct(texts: impl Iterator<Item = String>, separator: &str) -> String {
+    let texts = texts.unique().collect_vec();
+    let is_quoted = |text: &String| texts.iter().any(|other| other != text && other.contains(text));
+    texts.iter().filter(|text| !is_quoted(text)).join(separator)
 }

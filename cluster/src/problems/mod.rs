@@ -16,6 +16,7 @@ mod nodes;
 mod ports;
 mod probes;
 mod replicas;
+mod requests;
 mod routes;
 mod services;
 mod settings;

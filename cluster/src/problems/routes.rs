@@ -1,15 +1,15 @@
 //! Problems of HTTP routes and their proxies. A route whose tasks are starting or have failed is its service's problem.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use itertools::Itertools;
 use skep_routes::{FILE_PROVIDER, Middleware, Route, Target};
 
+use super::requests::{FailedRequests, find_broken_tunnel, paths_from, point_at_logs};
 use super::services::State;
 use super::{Context, Evaluation, Kind, Object, list_names};
-use crate::api::RouteFailure;
+use crate::api::{Problem, RouteFailure};
 use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, proxy_node_filter};
-use crate::proto::NodeFinding;
 use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
@@ -59,13 +59,15 @@ fn route_id(service: &Service, name: &str) -> String {
     format!("{}/{name}", service.id)
 }
 
-fn add_problem(service: &Service, name: &str, cause: &str, remedy: &str, evaluation: &mut Evaluation) {
-    evaluation.add(
-        Kind::Route,
-        Object::new("route", &route_id(service, name), name).of_service(Some(service)),
-        cause,
-        remedy,
-    );
+fn add_problem<'a>(
+    service: &Service,
+    name: &str,
+    cause: &str,
+    remedy: &str,
+    evaluation: &'a mut Evaluation,
+) -> &'a mut Problem {
+    let id = route_id(service, name);
+    evaluation.add(Kind::Route, Object::new("route", &id, name).of_service(Some(service)), cause, remedy)
 }
 
 /// Adds the problem if it belongs to a router from Traefik's imported files, rather than to a service that was just removed.
@@ -123,11 +125,7 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
             route_failures.entry(&failure.route).or_default().push((node, failure));
         }
     }
-    let failed_requests = context.members().filter(|node| !node.is_down()).flat_map(|node| {
-        let findings = context.reports.nodes.get(&node.id).into_iter().flat_map(|it| it.findings_of(Kind::Route));
-        findings.map(move |finding| (finding.subject.as_str(), (node, finding)))
-    });
-    let failed_requests = failed_requests.into_group_map();
+    let failed_requests = FailedRequests::collect(context);
     let (mut pending_services, mut probe_errors) = (Vec::new(), BTreeMap::new());
     for service_routes in &context.reports.routes.services {
         for route in &service_routes.routes {
@@ -141,25 +139,34 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 continue;
             };
             let route_failures = route_failures.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let mut finding = judge_route(context, service, route, route_failures, evaluation);
-            let failures = || judge_requests(context, service, (&name, route), &failed_requests);
-            finding = match finding {
-                Finding::NoTasks if is_stopped(evaluation, &service.id) => match failures() {
-                    Some(_) => Finding::Fails(
-                        format!("clients get 503, because {} has no replicas", service.name()),
-                        format!("run `skep service scale {}=1`, or remove the route", service.name()),
-                    ),
+            let reports = failed_requests.of_route(service, &name, route);
+            let finding = match judge_route(context, service, route, route_failures, evaluation) {
+                Finding::NoTasks if is_stopped(evaluation, &service.id) => match reports {
+                    Some(_) => judge_stopped(service, evaluation),
                     None => Finding::Works,
                 },
-                Finding::NoTasks | Finding::Fails(..) => finding,
-                _ => failures().unwrap_or(finding),
+                finding @ (Finding::NoTasks | Finding::Fails(..)) => finding,
+                finding => match reports.as_ref().and_then(|it| it.describe(context, service, route)) {
+                    Some((cause, remedy)) => Finding::Fails(cause, remedy),
+                    None => finding,
+                },
             };
             match finding {
                 Finding::Works if !lacks_reports => continue,
                 Finding::Works | Finding::NoTasks => {}
                 Finding::NotProbedYet => pending_services.push(service.name()),
                 Finding::CannotProbe(reason) => probe_errors.extend([(service.name(), reason)]),
-                Finding::Fails(cause, remedy) => add_problem(service, &name, &cause, &remedy, evaluation),
+                Finding::Fails(mut cause, mut remedy) => {
+                    let mut paths = paths_from(context, route_failures.iter().map(|(node, _)| *node), route);
+                    paths.extend(reports.iter().flat_map(|it| it.paths(context, route)));
+                    let origin = find_broken_tunnel(&paths, evaluation);
+                    if let Some(node) = origin.map(|id| context.view.node_name(id)) {
+                        cause = format!("{cause}; its requests pass the tunnels of {node}");
+                        remedy = format!("repair the tunnels of {node}; otherwise {remedy}");
+                    }
+                    add_problem(service, &name, &cause, &remedy, evaluation).caused_by_node =
+                        origin.unwrap_or_default().to_owned();
+                }
             }
             evaluation.mark_unknown(Kind::Route, &route_id(service, &name));
         }
@@ -214,60 +221,28 @@ fn judge_route(
     }
 }
 
+/// The problem of a route that has clients although its service is meant to have no task.
+fn judge_stopped(service: &Service, evaluation: &Evaluation) -> Finding {
+    let name = service.name();
+    let (state, command) = match evaluation.services.get(&service.id).map(|summary| summary.state) {
+        Some(State::Completed) => ("has exited and is not restarted", format!("update --force {name}")),
+        _ => ("has no replicas", format!("scale {name}=1")),
+    };
+    Finding::Fails(
+        format!("clients get 503, because {name} {state}"),
+        format!("run `skep service {command}`, or remove the route"),
+    )
+}
+
 fn is_stopped(evaluation: &Evaluation, service_id: &str) -> bool {
     evaluation.services.get(service_id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed))
 }
 
-fn auth_targets(route: &Route) -> impl Iterator<Item = &Target> + Clone {
+pub(super) fn auth_targets(route: &Route) -> impl Iterator<Item = &Target> + Clone {
     route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
     })
-}
-
-/// Names the logs of each service that a request on the route passes.
-fn point_at_logs(context: Context<'_>, service: &Service, route: &Route, proxy_node: &Node) -> String {
-    let logins = auth_targets(route).filter_map(|target| context.view.services().get(target.service_id.as_str()));
-    let mut logs = logins.map(|it| it.name()).chain([service.name()]).map(|it| format!("`skep service logs {it}`"));
-    format!("see {}, and `skep route logs` on {}", logs.join(", "), proxy_node.hostname())
-}
-
-/// Reports the proxies on which many requests have failed, of the route or else of one task, unless the service has been changed
-/// since. `failures` are listed by route name or task ID.
-fn judge_requests(
-    context: Context<'_>,
-    service: &Service,
-    (name, route): (&str, &Route),
-    failures: &HashMap<&str, Vec<(&Node, &NodeFinding)>>,
-) -> Option<Finding> {
-    if failures.is_empty() {
-        return None;
-    }
-    let unchanged_ns = context.age_ns(service.meta.updated_at_ns);
-    let describe = |subject: &str| {
-        let reports = failures.get(subject)?.iter().filter(|(_, finding)| finding.age_ns < unchanged_ns).collect_vec();
-        let ((node, finding), nodes) = (reports.first()?, list_names(reports.iter().map(|(node, _)| node.hostname())));
-        Some((format!("on {nodes}, {}", finding.cause), point_at_logs(context, service, route, node)))
-    };
-    let tasks =
-        route.target.iter().chain(auth_targets(route)).flat_map(|it| context.view.tasks_of_service(&it.service_id));
-    let failing =
-        tasks.filter(|it| it.is_running_as_desired()).filter_map(|it| Some((it, describe(&it.id)?))).collect_vec();
-    let names = list_names(failing.iter().map(|it| it.0.slot_name()).collect_vec().iter().map(String::as_str));
-    let (cause, mut remedy) = match (describe(name), failing.first()) {
-        (None, None) => return None,
-        (Some(of_route), None) => of_route,
-        (Some((cause, logs)), Some(_)) => (format!("{cause}; those to {names} fail"), logs),
-        (None, Some((task, (cause, logs)))) => (
-            format!("the requests to {names} fail: {cause}"),
-            format!("{logs}; `skep service update --force {}` replaces its tasks", task.service_annotations.name),
-        ),
-    };
-    // A second rollback would bring back what the first has removed.
-    if service.previous_spec.is_some() && !service.has_rollback_status() {
-        remedy.push_str(&format!("; if it began with an update, run `skep service rollback {}`", service.name()));
-    }
-    Some(Finding::Fails(cause, remedy))
 }
 
 fn judge_target(check_context: Context<'_>, target: &Target, evaluation: &Evaluation) -> Finding {

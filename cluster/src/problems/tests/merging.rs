@@ -75,3 +75,41 @@ fn kill_that_outlasts_an_outage_continues_its_alert() {
     let (alerted, continued) = merge_for_alerts(&problems, [&outage].into_iter());
     assert!(alerted.is_empty() && continued.contains("service-down/web"), "{alerted:?} {continued:?}");
 }
+
+/// A swarm whose service "web" has one task and the route a.test. Also returns the task's node and another one.
+fn with_route() -> (Swarm, String, &'static str) {
+    let mut swarm = Swarm::new();
+    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    swarm.create(ServiceSpec { routes: vec!["host=a.test,target=80,tls=off".into()], ..replicated(1, "app") }, 10);
+    let home = swarm.world.up("web")[0].node_id.to_string();
+    let other = if home == "a" { "b" } else { "a" };
+    (swarm, home, other)
+}
+
+fn route_problem(swarm: &Swarm) -> Problem {
+    merged(swarm).into_iter().find(|problem| problem.kind == "route").unwrap()
+}
+
+#[test]
+fn route_that_fails_only_through_a_dead_tunnel_names_that_origin() {
+    let (mut swarm, home, other) = with_route();
+    swarm.find(other, Kind::Route, "a.test", "all failed");
+    assert_eq!(route_problem(&swarm).caused_by_node, "");
+    swarm.health(&home).dead_tunnels = ["a", "b", "c"].into_iter().filter(|id| *id != home).map(String::from).collect();
+    let problem = route_problem(&swarm);
+    assert!(problem.caused_by_node == home && problem.remedy.starts_with("repair the tunnels"), "{problem:?}");
+    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    assert_eq!(route_problem(&swarm).caused_by_node, "", "the task's own node needs no tunnel");
+}
+
+#[test]
+fn failing_route_advises_a_rollback_only_if_the_last_change_was_none() {
+    let (mut swarm, home, _) = with_route();
+    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    assert!(!route_problem(&swarm).remedy.contains("rollback"));
+    swarm.change(|spec| spec.task.container.image = "new".into(), 30);
+    assert!(route_problem(&swarm).remedy.contains("skep service rollback web"));
+    swarm.world.roll_back_service("web").unwrap();
+    swarm.run(30);
+    assert!(!route_problem(&swarm).remedy.contains("rollback"));
+}
