@@ -126,9 +126,14 @@ impl Drop for Exchange {
         let status = if has_failed { StatusCode::BAD_GATEWAY.as_u16() } else { progress.status };
         metrics.record(status, request_duration, progress.received, progress.sent);
         let status = if progress.is_redirect_loop { StatusCode::LOOP_DETECTED.as_u16() } else { status };
-        // The proxy's own redirects work even if the service does not.
-        if let Some(route) = self.route.as_ref().filter(|_| status >= 400 || progress.task.is_some()) {
-            route.counters.outcomes.count(Outcome::of_status(status), self.visit, || route.changed_at());
+        let outcome = match (Outcome::of_status(status), &progress.task) {
+            // The proxy's own redirects work even if the service does not.
+            (Outcome::Served, None) => None,
+            (Outcome::Refused(status), None) => Some(Outcome::Blocked(status)),
+            (outcome, _) => Some(outcome),
+        };
+        if let Some((route, outcome)) = self.route.as_ref().zip(outcome) {
+            route.counters.outcomes.count(outcome, self.visit, || route.changed_at());
         }
         let Some((method, host, uri)) = &self.logged else { return };
         state.access_log.append(&Record {

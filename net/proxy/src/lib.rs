@@ -54,6 +54,7 @@ pub use limits::Limits;
 pub use metrics::Metrics;
 pub use outage::RouteFailure;
 pub use outcomes::Outcomes;
+pub use pages::SavedPages;
 pub use pool::SocketFactory;
 pub use server::{Options, Proxy};
 

@@ -30,6 +30,8 @@ pub struct Outcomes {
     pub unserved: u64,
     /// The status of the last failed or unserved request: 499 if the client gave up, 502 for an incomplete response, 508 for a loop.
     pub last_status: u16,
+    /// Whether the proxy itself has refused that request, because of an option of the route.
+    pub is_last_from_proxy: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +41,8 @@ pub(crate) enum Outcome {
     Unserved(u16),
     /// The client's own error, unless the page is lost.
     Refused(u16),
+    /// The same from the proxy, which has asked no task.
+    Blocked(u16),
 }
 
 impl Outcome {
@@ -66,27 +70,36 @@ struct Tally {
 impl Tally {
     fn count(&mut self, outcome: Outcome) {
         let outcomes = &mut self.outcomes;
-        match outcome {
-            Outcome::Served => outcomes.served += 1,
-            Outcome::Failed(status) => (outcomes.failed, outcomes.last_status) = (outcomes.failed + 1, status),
-            Outcome::Unserved(status) => (outcomes.unserved, outcomes.last_status) = (outcomes.unserved + 1, status),
-            Outcome::Refused(_) => {}
-        }
+        let (count, status) = match outcome {
+            Outcome::Served => return outcomes.served += 1,
+            Outcome::Failed(status) => (&mut outcomes.failed, status),
+            Outcome::Unserved(status) | Outcome::Refused(status) | Outcome::Blocked(status) => {
+                (&mut outcomes.unserved, status)
+            }
+        };
+        *count += 1;
+        (outcomes.last_status, outcomes.is_last_from_proxy) = (status, matches!(outcome, Outcome::Blocked(_)));
     }
 }
 
 impl Counters {
     /// Counts a request of a route. `changed_at` says when the route or its tasks last changed.
-    pub(crate) fn count(&self, outcome: Outcome, visit: Visit, changed_at: impl FnOnce() -> Option<Instant>) {
+    pub(crate) fn count(&self, outcome: Outcome, visit: Visit, changed_at: impl Fn() -> Option<Instant>) {
         let mut tally = lock(&self.0);
         match outcome {
             Outcome::Served => tally.pages.record_success(visit, Instant::now()),
-            Outcome::Refused(status) if tally.pages.record_refusal(visit, status, changed_at()) => {
-                tally.count(Outcome::Unserved(status));
+            Outcome::Refused(status) | Outcome::Blocked(status)
+                if !tally.pages.record_refusal(visit, status, changed_at()) =>
+            {
+                return;
             }
             _ => {}
         }
         tally.count(outcome);
+    }
+
+    pub(crate) fn with_pages<T>(&self, action: impl FnOnce(&mut Pages) -> T) -> T {
+        action(&mut lock(&self.0).pages)
     }
 
     /// Begins a request of a task.
@@ -124,7 +137,10 @@ impl Drop for Attempt<'_> {
             tally.slowest = Some((now, wait));
         }
         let cancellation = if is_longest { Outcome::Failed } else { Outcome::Unserved };
-        tally.count(self.outcome.unwrap_or(cancellation(CLIENT_CLOSED)));
+        match self.outcome.unwrap_or(cancellation(CLIENT_CLOSED)) {
+            Outcome::Refused(_) => {}
+            outcome => tally.count(outcome),
+        }
     }
 }
 

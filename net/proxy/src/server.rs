@@ -132,6 +132,14 @@ impl Proxy {
         lock(&self.0.configuration).outcomes()
     }
 
+    pub(crate) fn save_pages(&self) -> crate::SavedPages {
+        lock(&self.0.configuration).save_pages()
+    }
+
+    pub(crate) fn restore_pages(&self, saved: &crate::SavedPages) {
+        lock(&self.0.configuration).restore_pages(saved);
+    }
+
     /// Returns the proxy's current connection and request counters.
     pub fn metrics(&self) -> Metrics {
         let proxy_state = &self.0.state;

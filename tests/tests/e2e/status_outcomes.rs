@@ -3,6 +3,8 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use skep_tests::lab::memory_at;
 use skep_tests::program::tool;
 use skep_tests::{Lab, Node, swarm, wait_until};
@@ -83,27 +85,56 @@ fn one_replica_that_has_lost_its_home_page_is_named() {
     });
 }
 
+/// The statuses that six clients get, each for another order.
+fn request_orders(node: &Node) -> Vec<String> {
+    let request = |number| {
+        let (client, url) = (format!("127.0.0.{number}"), format!("http://{}/orders/{number}", node.address));
+        let curl = ["curl", "-so/dev/null", "-w%{http_code}", "--interface", &client, "-HHost: web.test", &url];
+        node.namespace.tool(&curl).unwrap_or_default()
+    };
+    (1..=6).map(request).collect()
+}
+
+/// Sends requests until all get `status`, and the route's problem is as expected.
+fn wait_for_orders(node: &Node, status: &str, problem: Option<&str>) {
+    wait_until(LIMIT, status, || {
+        let responses = request_orders(node);
+        let listed = node.skep(&["status", "--kind", "route", "--format", "{{.Cause}}: {{.Remedy}}"]).stdout;
+        let is_listed_so = problem.map_or(listed.is_empty(), |problem| listed.contains(problem));
+        (responses == [status; 6] && is_listed_so).then_some(()).ok_or(format!("{responses:?} {listed}"))
+    });
+}
+
 #[test]
-fn update_after_which_all_clients_are_refused_is_a_problem() {
+fn update_after_which_all_clients_are_refused_is_a_problem_even_after_the_proxy_has_restarted() {
     let lab = Lab::new(1).unwrap();
     let node = start(&lab);
     start_site(node, 1, 200);
-    let url = format!("http://{}/", node.address);
-    let requests = || {
-        Vec::from_iter((1..=6).map(|number| {
-            let client = format!("127.0.0.{number}");
-            let curl = ["curl", "-s", "-w", "%{http_code}", "--interface", &client, "-H", "Host: web.test", &url];
-            node.namespace.tool(&curl).unwrap_or_default()
-        }))
-    };
-    wait_until(LIMIT, "the page", || (requests() == ["200"; 6]).then_some(()).ok_or(String::new()));
-    run(node, "service update -q --update-monitor 0s --env-add STATUS=400 web");
-    wait_until(LIMIT, "the route", || {
-        let (responses, listed) = (requests(), problems(node));
-        (listed.starts_with("route web.test") && listed.contains("status 400"))
-            .then_some(())
-            .ok_or(format!("{responses:?} {listed}"))
+    wait_for_orders(node, "200", None);
+    run(node, "service update -q --update-monitor 0s --env-add STATUS=401 web");
+    wait_for_orders(node, "401", Some("status 401"));
+    wait_until(LIMIT, "the saved pages", || {
+        let saved = std::fs::read_to_string(node.root.join("proxy/pages.json")).unwrap_or_default();
+        saved.contains("web.test").then_some(()).ok_or(saved)
     });
+    node.kill_agent();
+    node.proxies().into_iter().for_each(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap());
+    node.start_agent().unwrap();
+    wait_for_orders(node, "401", Some("status 401"));
+}
+
+#[test]
+fn allow_list_that_locks_all_clients_out_is_a_problem_whose_remedy_ends_it() {
+    let lab = Lab::new(1).unwrap();
+    let node = start(&lab);
+    start_site(node, 1, 200);
+    wait_for_orders(node, "200", None);
+    run(node, "service update -q --route-add web.test:80,tls=off,allow=192.0.2.0/24 web");
+    wait_for_orders(node, "403", Some("from the proxy itself: correct the route's options"));
+    run(node, "service rollback -q web");
+    assert!(node.skep(&["route", "ls"]).stderr.contains("skep route accept"));
+    run(node, "route accept web.test");
+    wait_for_orders(node, "200", None);
 }
 
 #[test]

@@ -32,6 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the host's checks run while they find nothing. Otherwise they run in every round.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(45);
+const PAGES_SAVE_INTERVAL: Duration = Duration::from_secs(25);
 
 /// Runs a blocking health measurement, such as reading disk usage, on a dedicated thread. A new call starts only after the previous one has
 /// returned, so a hung call occupies at most one thread.
@@ -60,6 +61,8 @@ pub(super) struct HealthSampler {
     tunnels: TunnelTracker,
     metrics: Measurement<Option<requests::Totals>>,
     requests: RequestTracker,
+    pages: Measurement<()>,
+    pages_saved_at: Option<Instant>,
     tasks: Measurement<(Vec<Finding>, BTreeSet<PathBuf>)>,
     workload: Arc<Mutex<WorkloadTracker>>,
     /// The host paths of the tasks' writable mounts, the one being measured, and their file systems.
@@ -139,7 +142,16 @@ impl HealthSampler {
         let check_host = async {
             Some(self.host_checks.take(TIMEOUT, engine.filter(|_| is_due).map(|it| move || it.check_host())?).await)
         };
-        let (metrics, workload, host) = tokio::join!(metrics, self.tasks.take(TIMEOUT, check_tasks), check_host);
+        let save_pages = async {
+            if self.pages_saved_at.is_none_or(|time| now - time >= PAGES_SAVE_INTERVAL) {
+                self.pages_saved_at = Some(now);
+                let proxy = Arc::clone(&executor.proxy);
+                // A hung disk is reported by its own measurement.
+                self.pages.take(TIMEOUT, move || proxy.save_pages()).await.ok();
+            }
+        };
+        let (metrics, workload, host, ()) =
+            tokio::join!(metrics, self.tasks.take(TIMEOUT, check_tasks), check_host, save_pages);
 
         if let Ok(Some(totals)) = metrics {
             self.requests.record(totals, now);

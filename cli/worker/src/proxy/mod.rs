@@ -1,10 +1,11 @@
 //! The agent's side of the HTTP proxy: its configuration, its processes and its metrics.
 //!
-//! The proxy outlives the agent. Nothing about it is stored: a new agent finds the processes by their control sockets.
+//! The proxy outlives the agent. A new agent finds the processes by their control sockets.
 
 mod configuration;
 mod external;
 mod metrics;
+mod pages;
 mod process;
 mod reconcile;
 mod supervisor;

@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use skep_cluster::executor::NodeNetwork;
 use skep_proxy::RouteFailure;
 use skep_proxy::process::Client;
-use skep_runtime::Runtime;
+use skep_runtime::{Roots, Runtime};
 use tokio::sync::Notify;
 
 use super::configuration::Configuration;
 use super::external::ExternalServers;
 use super::metrics::ProxyMetrics;
+use super::pages;
 use super::process::list_sockets;
 use super::reconcile::{Processes, RESPONSE_TIMEOUT, printable};
 
@@ -31,7 +32,7 @@ pub struct Supervisor {
     report_changed: Notify,
     /// Serializes metrics scrapes, so that at most one competes with assignments for the `state` lock.
     scrape: Mutex<()>,
-    run_root: PathBuf,
+    roots: Roots,
 }
 
 struct State {
@@ -53,7 +54,7 @@ impl Supervisor {
     /// `certificate_bundle` replaces the system's root certificates for forward authentication.
     pub(crate) fn new(runtime: Runtime, certificate_bundle: Option<PathBuf>) -> Arc<Self> {
         Arc::new(Self {
-            run_root: runtime.roots().run_root.clone(),
+            roots: runtime.roots().clone(),
             state: Mutex::new(State {
                 configuration: None,
                 external: ExternalServers::new(certificate_bundle),
@@ -99,7 +100,7 @@ impl Supervisor {
     pub(crate) fn may_listen_on(&self, port: u16) -> bool {
         match &*lock(&self.report) {
             Some(report) => report.ports.contains(&port),
-            None => list_sockets(&self.run_root).is_ok_and(|sockets| !sockets.is_empty()),
+            None => list_sockets(&self.roots.run_root).is_ok_and(|sockets| !sockets.is_empty()),
         }
     }
 
@@ -118,6 +119,14 @@ impl Supervisor {
     /// The counts of each route's and each task's requests; `None` if the proxy does not say. Blocks.
     pub(crate) fn outcomes(&self) -> Option<Vec<skep_proxy::Outcomes>> {
         lock(&self.state).processes.query(Client::outcomes)
+    }
+
+    /// Saves the proxy's known pages for its successor. Blocks.
+    pub(crate) fn save_pages(&self) {
+        let known_pages = lock(&self.state).processes.query(Client::save_pages);
+        if let Some(known_pages) = known_pages {
+            pages::store(&self.roots.root, &known_pages);
+        }
     }
 
     /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.

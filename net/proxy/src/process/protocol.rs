@@ -40,6 +40,8 @@ impl Kind {
     pub(super) const METRICS: Self = Self(7);
     pub(super) const ROUTE_FAILURES: Self = Self(8);
     pub(super) const OUTCOMES: Self = Self(9);
+    pub(super) const SAVE_PAGES: Self = Self(10);
+    pub(super) const RESTORE_PAGES: Self = Self(11);
 }
 
 /// The host's ports on which a proxy process listens.

@@ -16,6 +16,8 @@ const DURATION_MIN: Duration = Duration::from_secs(5);
 const RECOVERY: Duration = Duration::from_secs(25);
 /// Without further requests, failures are reported for as long as they have lasted, so that a burst sends no alert, and at most for this long.
 const MEMORY: Duration = Duration::from_secs(300);
+const OPTIONS_REMEDY: &str = "correct the route's options; if `skep route ls` then says that it keeps an old protection, run `skep \
+                              route accept`";
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Counts {
@@ -23,6 +25,7 @@ pub(super) struct Counts {
     failed: u64,
     unserved: u64,
     last_status: u16,
+    is_last_from_proxy: bool,
 }
 
 impl Counts {
@@ -31,7 +34,7 @@ impl Counts {
             served: operation(self.served, other.served),
             failed: operation(self.failed, other.failed),
             unserved: operation(self.unserved, other.unserved),
-            last_status: if self.lost() > 0 { self.last_status } else { other.last_status },
+            ..if self.lost() > 0 { self } else { other }
         }
     }
 
@@ -51,9 +54,10 @@ pub(super) type Totals = BTreeMap<String, Counts>;
 
 pub(super) fn totals(outcomes: Vec<Outcomes>) -> Totals {
     let mut totals = Totals::new();
-    for Outcomes { subject, served, failed, unserved, last_status, .. } in outcomes {
+    for Outcomes { subject, served, failed, unserved, last_status, is_last_from_proxy, .. } in outcomes {
         let total = totals.entry(subject).or_default();
-        *total = total.combine(Counts { served, failed, unserved, last_status }, u64::saturating_add);
+        let counts = Counts { served, failed, unserved, last_status, is_last_from_proxy };
+        *total = total.combine(counts, u64::saturating_add);
     }
     totals
 }
@@ -83,6 +87,7 @@ impl Streak {
             499 => "because its client gave up waiting".to_owned(),
             502 => "with status 502 or an incomplete response".to_owned(),
             508 => "with a redirect loop".to_owned(),
+            status if counts.is_last_from_proxy => format!("with status {status} from the proxy itself"),
             status => format!("with status {status}"),
         };
         format!(
@@ -126,6 +131,9 @@ impl RequestTracker {
         self.streaks.iter().filter(move |(_, streak)| streak.is_problem(now)).map(move |(name, streak)| {
             let mut finding = Finding::new(Kind::Route, name, streak.describe());
             finding.age = now - streak.last;
+            if streak.counts().is_last_from_proxy {
+                OPTIONS_REMEDY.clone_into(&mut finding.remedy);
+            }
             finding
         })
     }
@@ -139,7 +147,7 @@ mod tests {
     fn is_reported(rounds: &[[u64; 3]]) -> bool {
         let (mut tracker, mut now, mut total) = (RequestTracker::default(), Instant::now(), Counts::default());
         for &[served, failed, unserved] in [[0, 99, 0]].iter().chain(rounds) {
-            total = total.combine(Counts { served, failed, unserved, last_status: 500 }, u64::saturating_add);
+            total = total.combine(Counts { served, failed, unserved, ..Counts::default() }, u64::saturating_add);
             now += Duration::from_secs(10);
             tracker.record([("a".to_owned(), total)].into(), now);
         }
