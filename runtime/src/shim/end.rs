@@ -35,7 +35,9 @@ impl Shim {
         let oom_kill_count = cgroup.map_or(0, |cgroup| cgroup.oom_kills());
         self.state.init = None;
         self.state.exit_code = exit_code;
-        self.state.oom_killed = oom_kill_count > container_run.oom_kills;
+        let had_oom_kill = oom_kill_count > container_run.oom_kills;
+        // The host's shutdown has ended this run, however long ago one of its processes was killed.
+        self.state.oom_killed = had_oom_kill && !self.going_down;
         self.state.finished_at = Some(process::now());
         if !self.is_stop_requested()
             && restart_policy::should_restart(self.rules.policy, exit_code, self.state.restart_count)
@@ -47,7 +49,7 @@ impl Shim {
             self.state.status = Status::Exited;
         }
         self.save_state();
-        if self.state.oom_killed {
+        if had_oom_kill {
             self.emit_event("oom", &[]);
         }
         let (exit_code, seconds) = (exit_code.to_string(), container_run.started_at.elapsed().as_secs().to_string());
