@@ -194,10 +194,14 @@ fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, e
         evaluation.add(Kind::Disk, Object::node(node), cause, remedy);
     }
     // Each further file system is an object of its own, so that an open alert does not cover it.
-    for (path, cause) in disks.iter().skip(1).filter_map(|disk| Some((&disk.path, describe_disk(disk, limit)?))) {
+    for (disk, cause) in disks.iter().skip(1).filter_map(|disk| Some((disk, describe_disk(disk, limit)?))) {
+        let share = |used: u64, available: u64| used / (used.saturating_add(available) / 100 + 1);
+        let lacks_inodes =
+            share(disk.used_inodes, disk.available_inodes) > share(disk.used_bytes, disk.available_bytes);
+        let (path, unit) = (&disk.path, if lacks_inodes { " --inodes" } else { "" });
         let (id, object_name) = (format!("{}:{path}", node.id), format!("{name}:{path}"));
         let remedy =
-            format!("check or enlarge that file system on {name}; `du -xh -d 1 {path}` there shows what uses it");
+            format!("check or enlarge that file system on {name}; `du -xh{unit} -d 1 {path}` there shows what uses it");
         evaluation.add(Kind::Disk, Object::new("node", &id, &object_name).on_node(&node.id), cause, remedy);
     }
 }
