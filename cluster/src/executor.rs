@@ -328,6 +328,9 @@ pub trait Executor: Send + Sync + 'static {
         false
     }
 
+    /// Runs the `pre_stop` hooks of all tasks before the host's shutdown stops their containers.
+    async fn prepare_host_stop(&self) {}
+
     /// Called when the node becomes part of a swarm, possibly after an earlier [`Executor::leave`].
     fn enter(&self) {}
 

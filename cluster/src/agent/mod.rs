@@ -156,8 +156,12 @@ impl Agent {
             () = stop_token.cancelled() => {}
             () = crate::liveness::watch("session", self.maintain_leader_session(&mut worker)) => {}
         }
-        session::announce_stop(&self.config, &worker).await;
+        let is_host_stopping = self.config.executor.is_host_stopping().await;
+        session::announce_stop(&self.config, &worker, is_host_stopping).await;
         worker.stop().await;
+        if is_host_stopping {
+            self.config.executor.prepare_host_stop().await;
+        }
         Ok(())
     }
 

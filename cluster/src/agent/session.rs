@@ -309,8 +309,7 @@ async fn report_usage(
 
 /// Tells the leader why this agent stops. If only the agent restarts, as for an upgrade, the node keeps its tasks. If the host shuts down,
 /// they leave the load balancers and finish their connections first.
-pub(super) async fn announce_stop(config: &AgentConfig, worker: &Worker) {
-    let shuts_down = config.executor.is_host_stopping().await;
+pub(super) async fn announce_stop(config: &AgentConfig, worker: &Worker, shuts_down: bool) {
     let Some(session_id) = config.session.borrow().as_ref().map(|session| session.session_id.clone()) else { return };
     let send_announcement = async {
         let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?);

@@ -130,7 +130,7 @@ fn allow_list_that_locks_all_clients_out_is_a_problem_whose_remedy_ends_it() {
     start_site(node, 1, 200);
     wait_for_orders(node, "200", None);
     run(node, "service update -q --route-add web.test:80,tls=off,allow=192.0.2.0/24 web");
-    wait_for_orders(node, "403", Some("from the proxy itself: correct the route's options"));
+    wait_for_orders(node, "403", Some("from the proxy itself: check the route's options"));
     run(node, "service rollback -q web");
     assert!(node.skep(&["route", "ls"]).stderr.contains("skep route accept"));
     run(node, "route accept web.test");
@@ -227,6 +227,28 @@ mod extended {
     use skep_tests::server::Server;
 
     use super::*;
+
+    #[test]
+    fn reboot_runs_pre_stop_hooks_and_revives_no_old_out_of_memory_kill() {
+        let lab = Lab::new(2).unwrap();
+        let server = Server::boot(&lab, 2, &[]).unwrap();
+        server.sh("/srv/skep system install").ok();
+        swarm::init(&server.node);
+        let stack = "services: {a: {image: busybox, command: sleep 1000, init: true, volumes: ['/srv:/host'], \
+                     deploy: {resources: {limits: {memory: 64M}}}, pre_stop: [{command: touch /host/stopped}]}}";
+        std::fs::write(server.path("/srv/stack.yaml"), stack).unwrap();
+        server.sh("/srv/skep stack deploy --detach=false -c /srv/stack.yaml s").ok();
+        server
+            .sh("/srv/skep service exec s_a sh -c 'echo 1000 >/proc/self/oom_score_adj; exec tail /dev/zero'")
+            .fails(137);
+        server.reboot().unwrap();
+        assert!(server.path("/srv/stopped").exists(), "{}", server.sh("journalctl -u skep -u skep-agent").stdout);
+        wait_until(LIMIT, "the old task's end", || {
+            let tasks = server.node.skep(&["service", "ps", "--no-trunc", "s_a"]).stdout;
+            assert!(!tasks.contains("out of memory"), "{tasks}");
+            (tasks.lines().count() == 3 && tasks.matches("Running").count() == 2).then_some(()).ok_or(tasks)
+        });
+    }
 
     #[test]
     fn killed_agents_replace_no_task_and_reboots_fail_no_request_to_the_other_nodes() {

@@ -118,7 +118,7 @@ impl TaskController {
 
     /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
     /// grace period.
-    async fn run_pre_stop_if_running(&self) -> Result<Option<i64>, ExecutorError> {
+    pub(super) async fn run_pre_stop_if_running(&self) -> Result<Option<i64>, ExecutorError> {
         let container = &self.task.spec.container;
         if container.pre_stop.is_empty() {
             return Ok(None);

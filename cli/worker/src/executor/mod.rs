@@ -492,6 +492,14 @@ impl Executor for NodeExecutor {
         run_on_blocking_pool(|| Ok(upgrade::is_host_stopping())).await.unwrap_or(false)
     }
 
+    async fn prepare_host_stop(&self) {
+        let tasks = Vec::from_iter(self.state.lock_tasks_with_hooks().values().cloned());
+        let controllers = Vec::from_iter(
+            tasks.into_iter().map(|task| controller::TaskController::new(Arc::clone(&self.state), task)),
+        );
+        futures::future::join_all(controllers.iter().map(controller::TaskController::run_pre_stop_if_running)).await;
+    }
+
     fn busy_quarters(&self) -> u32 {
         procfs::busy_quarters()
     }
