@@ -215,7 +215,7 @@ impl Configuration {
     }
 
     pub(crate) fn outcomes(&self) -> Vec<crate::Outcomes> {
-        let routes = self.counters.iter().filter_map(|((_, route), counters)| counters.outcomes.read(route));
+        let routes = self.counters.iter().map(|((_, route), counters)| counters.outcomes.read(route));
         routes.chain(self.upstreams.task_outcomes()).collect()
     }
 

@@ -130,6 +130,10 @@ impl Drop for Exchange {
             // The proxy's own redirects work even if the service does not.
             (Outcome::Served, None) => None,
             (Outcome::Refused(status), None) => Some(Outcome::Blocked(status)),
+            // Such a service is down, which is reported without requests, or it was stopped on purpose.
+            (Outcome::Failed(503), None) if self.route.as_ref().is_some_and(|it| it.has_no_task()) => {
+                Some(Outcome::Blocked(status))
+            }
             (outcome, _) => Some(outcome),
         };
         if let Some((route, outcome)) = self.route.as_ref().zip(outcome) {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::exchange::CLIENT_CLOSED;
-use crate::pages::{Pages, Visit};
+use crate::pages::{Pages, Visit, is_about_client};
 use crate::{Scheme, lock};
 
 /// How long a slow response shows that a task's clients may have to wait that long.
@@ -24,9 +24,9 @@ pub struct Outcomes {
     pub subject: String,
     /// Complete responses with a status below 400.
     pub served: u64,
-    /// Server errors, missing or incomplete responses, redirects to the same URL, and 404 for a home page that the service has had.
+    /// Server errors, missing or incomplete responses, redirects to the same URL, and 4xx for a page that is lost.
     pub failed: u64,
-    /// Requests that were cancelled, or that got a 4xx status for a page that is lost. A healthy service has some of those.
+    /// Requests that were cancelled, or refused for a reason that may lie with their clients. A healthy service has some of those.
     pub unserved: u64,
     /// The status of the last failed or unserved request: 499 if the client gave up, 502 for an incomplete response, 508 for a loop.
     pub last_status: u16,
@@ -41,7 +41,7 @@ pub(crate) enum Outcome {
     Unserved(u16),
     /// The client's own error, unless the page is lost.
     Refused(u16),
-    /// The same from the proxy, which has asked no task.
+    /// The same from the proxy, which has asked no task, or its 503 for a service without tasks.
     Blocked(u16),
 }
 
@@ -72,13 +72,16 @@ impl Tally {
         let outcomes = &mut self.outcomes;
         let (count, status) = match outcome {
             Outcome::Served => return outcomes.served += 1,
-            Outcome::Failed(status) => (&mut outcomes.failed, status),
-            Outcome::Unserved(status) | Outcome::Refused(status) | Outcome::Blocked(status) => {
+            Outcome::Unserved(status) => (&mut outcomes.unserved, status),
+            Outcome::Refused(status) | Outcome::Blocked(status) if is_about_client(status) => {
                 (&mut outcomes.unserved, status)
+            }
+            Outcome::Failed(status) | Outcome::Refused(status) | Outcome::Blocked(status) => {
+                (&mut outcomes.failed, status)
             }
         };
         *count += 1;
-        (outcomes.last_status, outcomes.is_last_from_proxy) = (status, matches!(outcome, Outcome::Blocked(_)));
+        (outcomes.last_status, outcomes.is_last_from_proxy) = (status, matches!(outcome, Outcome::Blocked(..500)));
     }
 }
 
@@ -107,10 +110,8 @@ impl Counters {
         Attempt { counters: self, started: Instant::now(), outcome: None }
     }
 
-    /// `None` if no request has counted yet.
-    pub(crate) fn read(&self, subject: &str) -> Option<Outcomes> {
-        let outcomes = lock(&self.0).outcomes.clone();
-        (outcomes != Outcomes::default()).then(|| Outcomes { subject: subject.to_owned(), ..outcomes })
+    pub(crate) fn read(&self, subject: &str) -> Outcomes {
+        Outcomes { subject: subject.to_owned(), ..lock(&self.0).outcomes.clone() }
     }
 }
 
@@ -170,15 +171,16 @@ mod tests {
                 Some(outcome) => attempt.finish(outcome),
                 None => drop(attempt),
             }
-            counters.read("a").map(|it| (it.served, it.failed, it.unserved))
+            let Outcomes { served, failed, unserved, .. } = counters.read("a");
+            (served, failed, unserved)
         };
-        assert_eq!(request(60, Some(Outcome::Refused(404))).await, None);
-        assert_eq!(request(5, None).await, Some((0, 1, 0)));
+        assert_eq!(request(60, Some(Outcome::Refused(404))).await, (0, 0, 0));
+        assert_eq!(request(5, None).await, (0, 1, 0));
         request(20, Some(Outcome::Served)).await;
         request(0, Some(Outcome::Served)).await;
-        assert_eq!(request(5, None).await, Some((2, 1, 1)));
-        assert_eq!(request(30, None).await, Some((2, 2, 1)));
+        assert_eq!(request(5, None).await, (2, 1, 1));
+        assert_eq!(request(30, None).await, (2, 2, 1));
         tokio::time::advance(SLOWEST_MEMORY).await;
-        assert_eq!(request(5, None).await, Some((2, 3, 1)));
+        assert_eq!(request(5, None).await, (2, 3, 1));
     }
 }

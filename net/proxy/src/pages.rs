@@ -57,6 +57,11 @@ fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u64 {
     hasher.finish()
 }
 
+/// Whether a refusal may be right for this client although the page works. The 503 of a stopped service is meant for its last visitors.
+pub(crate) fn is_about_client(status: u16) -> bool {
+    matches!(status, 401 | 403 | 429 | 503)
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     hash: u64,
@@ -90,12 +95,7 @@ impl Pages {
             page.follows_change = changed_at.map(|changed_at| changed_at + DRAIN) >= page.served_at;
         }
         page.refused |= visit.client;
-        let has_several_clients = page.refused.count_ones() >= CLIENTS_MIN;
-        match status {
-            429 => has_several_clients,
-            401 | 403 => page.follows_change && has_several_clients,
-            _ => page.follows_change,
-        }
+        (page.follows_change || status == 429) && (!is_about_client(status) || page.refused.count_ones() >= CLIENTS_MIN)
     }
 
     pub(crate) fn save(&self, limit: usize) -> Vec<Page> {
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn status_about_the_client_counts_only_if_several_clients_get_it() {
-        for status in [401, 403, 429] {
+        for status in [401, 403, 429, 503] {
             assert!(is_lost(status, "+!abc") && !is_lost(status, "+!aaaaaa"), "{status}");
         }
         assert!(is_lost(429, "+abc"), "traffic that outgrows a rate limit");

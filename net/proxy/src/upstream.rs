@@ -112,7 +112,7 @@ impl Upstreams {
 
     pub(crate) fn task_outcomes(&self) -> Vec<Outcomes> {
         let services = self.0.iter().filter(|((key, _), _)| matches!(key, Key::Service(..)));
-        services.flat_map(|(_, upstream)| upstream.backends()).filter_map(|it| it.outcomes.read(&it.id)).collect()
+        services.flat_map(|(_, upstream)| upstream.backends()).map(|it| it.outcomes.read(&it.id)).collect()
     }
 
     /// The upstreams with a suspected or confirmed outage.

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{BoxFuture, join_all};
 use skep_base::error::chain_of;
@@ -21,18 +21,21 @@ use skep_cluster::model::Task;
 use skep_cluster::problems::Kind;
 use skep_common::duration::nanoseconds;
 
-use self::requests::RequestTracker;
+use self::requests::{RequestTracker, SavedFailures};
 use self::tunnels::{Replies, TunnelTracker};
 use self::workload::WorkloadTracker;
 use super::volumes::own_disk;
 use super::{EngineHooks, ExecutorState, run_on_own_thread};
+use crate::proxy::memory;
 
 /// How long the node's health report waits for one measurement, such as a disk's usage.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const FILE_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the host's checks run while they find nothing. Otherwise they run in every round.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(45);
-const PAGES_SAVE_INTERVAL: Duration = Duration::from_secs(25);
+/// How often the knowledge of the proxy's requests is saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(25);
 
 /// Runs a blocking health measurement, such as reading disk usage, on a dedicated thread. A new call starts only after the previous one has
 /// returned, so a hung call occupies at most one thread.
@@ -61,8 +64,10 @@ pub(super) struct HealthSampler {
     tunnels: TunnelTracker,
     metrics: Measurement<Option<requests::Totals>>,
     requests: RequestTracker,
-    pages: Measurement<()>,
-    pages_saved_at: Option<Instant>,
+    saving: Measurement<()>,
+    loading: Measurement<SavedFailures>,
+    /// `None` until the previous agent's failures are loaded.
+    saved_at: Option<Instant>,
     tasks: Measurement<(Vec<Finding>, BTreeSet<PathBuf>)>,
     workload: Arc<Mutex<WorkloadTracker>>,
     /// The host paths of the tasks' writable mounts, the one being measured, and their file systems.
@@ -118,7 +123,7 @@ impl HealthSampler {
         }
     }
 
-    /// Checks the host, the tasks and the proxy's requests. Returns within [`TIMEOUT`].
+    /// Checks the host, the tasks and the proxy's requests. Returns within [`TIMEOUT`] and [`FILE_TIMEOUT`].
     pub(super) async fn find_problems(
         &mut self,
         executor: &Arc<ExecutorState>,
@@ -142,17 +147,9 @@ impl HealthSampler {
         let check_host = async {
             Some(self.host_checks.take(TIMEOUT, engine.filter(|_| is_due).map(|it| move || it.check_host())?).await)
         };
-        let save_pages = async {
-            if self.pages_saved_at.is_none_or(|time| now - time >= PAGES_SAVE_INTERVAL) {
-                self.pages_saved_at = Some(now);
-                let proxy = Arc::clone(&executor.proxy);
-                // A hung disk is reported by its own measurement.
-                self.pages.take(TIMEOUT, move || proxy.save_pages()).await.ok();
-            }
-        };
-        let (metrics, workload, host, ()) =
-            tokio::join!(metrics, self.tasks.take(TIMEOUT, check_tasks), check_host, save_pages);
+        let (metrics, workload, host) = tokio::join!(metrics, self.tasks.take(TIMEOUT, check_tasks), check_host);
 
+        self.keep_memory(executor, now).await;
         if let Ok(Some(totals)) = metrics {
             self.requests.record(totals, now);
         }
@@ -163,6 +160,29 @@ impl HealthSampler {
         }
         findings.extend(self.requests.findings(now).chain(self.tunnels.findings()));
         findings
+    }
+
+    /// Loads what the previous agent knew of the proxy's requests, and later saves it. A hung disk is reported by its own measurement.
+    async fn keep_memory(&mut self, executor: &ExecutorState, now: Instant) {
+        #[expect(clippy::disallowed_methods, reason = "no other clock outlasts a reboot")]
+        let wall_time = SystemTime::now();
+        let (root, proxy) = (executor.runtime.roots().root.clone(), Arc::clone(&executor.proxy));
+        match self.saved_at {
+            Some(time) if now - time < SAVE_INTERVAL => return,
+            Some(_) => {
+                let failures = self.requests.save(now, wall_time);
+                let save = move || {
+                    memory::store(&root, memory::FAILURES, &failures);
+                    proxy.save_pages();
+                };
+                self.saving.take(FILE_TIMEOUT, save).await.ok();
+            }
+            None => match self.loading.take(FILE_TIMEOUT, move || memory::load(&root, memory::FAILURES)).await {
+                Ok(failures) => self.requests.restore(failures, now, wall_time),
+                Err(_) => return,
+            },
+        }
+        self.saved_at = Some(now);
     }
 
     /// Keeps the findings of the kinds that the last check had too, because a check may catch a change half way.

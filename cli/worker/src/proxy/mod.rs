@@ -4,8 +4,8 @@
 
 mod configuration;
 mod external;
+pub(crate) mod memory;
 mod metrics;
-mod pages;
 mod process;
 mod reconcile;
 mod supervisor;

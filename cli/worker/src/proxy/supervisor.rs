@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 
 use super::configuration::Configuration;
 use super::external::ExternalServers;
+use super::memory;
 use super::metrics::ProxyMetrics;
-use super::pages;
 use super::process::list_sockets;
 use super::reconcile::{Processes, RESPONSE_TIMEOUT, printable};
 
@@ -118,23 +118,28 @@ impl Supervisor {
 
     /// The counts of each route's and each task's requests; `None` if the proxy does not say. Blocks.
     pub(crate) fn outcomes(&self) -> Option<Vec<skep_proxy::Outcomes>> {
-        lock(&self.state).processes.query(Client::outcomes)
+        self.list(Client::outcomes)
     }
 
     /// Saves the proxy's known pages for its successor. Blocks.
     pub(crate) fn save_pages(&self) {
         let known_pages = lock(&self.state).processes.query(Client::save_pages);
         if let Some(known_pages) = known_pages {
-            pages::store(&self.roots.root, &known_pages);
+            memory::store(&self.roots.root, memory::PAGES, &known_pages);
         }
     }
 
     /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.
     pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
+        self.list(Client::route_failures)
+    }
+
+    /// Asks the proxy for a list. It is empty if the node is known to need no proxy.
+    fn list<T>(&self, request: fn(&mut Client) -> io::Result<Vec<T>>) -> Option<Vec<T>> {
         let mut supervisor_state = lock(&self.state);
         match supervisor_state.processes.is_idle() {
             true => supervisor_state.configuration.is_some().then(Vec::new),
-            false => supervisor_state.processes.query(Client::route_failures),
+            false => supervisor_state.processes.query(request),
         }
     }
 
