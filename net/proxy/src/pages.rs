@@ -110,8 +110,9 @@ impl Pages {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
 
     /// Whether a page is lost after these events, 20 seconds apart. `+` is a success, `!` a change, `~` a restart of the proxy, and a

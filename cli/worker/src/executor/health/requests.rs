@@ -194,8 +194,9 @@ impl RequestTracker {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
 
     const RESTART: [u64; 3] = [u64::MAX; 3];
