@@ -15,8 +15,9 @@ use crate::proto::{NodeFinding, NodeFindings};
 const TEXT_MAX: usize = 512;
 /// The maximum number of disks, features or loops in a node's health report.
 const ENTRIES_MAX: usize = 16;
-/// The maximum number of failing tunnels, failing routes or findings in a node's health report.
+/// The maximum number of failing tunnels or failing routes in a node's health report.
 const FAILURES_MAX: usize = 64;
+pub(crate) const FINDINGS_MAX: usize = 256;
 
 /// A node's last heartbeat.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -32,6 +33,11 @@ pub(crate) struct NodeReport {
 }
 
 impl NodeReport {
+    /// Whether the node may have left findings out.
+    pub(crate) fn is_full(&self) -> bool {
+        self.findings.as_ref().is_some_and(|it| it.findings.len() >= FINDINGS_MAX)
+    }
+
     pub(crate) fn findings_of(&self, kind: Kind) -> impl Iterator<Item = &NodeFinding> {
         self.findings.iter().flat_map(|it| &it.findings).filter(move |finding| finding.kind == kind.name())
     }
@@ -92,8 +98,10 @@ pub(crate) fn bounded_text(text: &str) -> String {
     text[..end_offset].replace(char::is_control, " ") + suffix
 }
 
+/// Drops failing requests first, because one fault causes many of them.
 pub(crate) fn bounded_findings(mut all: NodeFindings) -> NodeFindings {
-    all.findings.truncate(FAILURES_MAX);
+    all.findings.sort_by_key(|finding| finding.kind == Kind::Route.name());
+    all.findings.truncate(FINDINGS_MAX);
     all.findings.shrink_to_fit();
     for NodeFinding { kind, subject, cause, remedy, .. } in &mut all.findings {
         [kind, subject, cause, remedy].into_iter().for_each(|text| *text = bounded_text(text));

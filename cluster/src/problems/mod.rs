@@ -38,7 +38,7 @@ pub use self::merge::merge;
 pub(crate) use self::merge::{merge_for_alerts, row_of};
 pub(crate) use self::monitor::Monitor;
 use crate::inventory::Inventory;
-use crate::model::{NodeId, ServiceId};
+use crate::model::{Node, NodeId, ServiceId};
 use crate::node_reports::NodeReport;
 use crate::store::View;
 
@@ -85,7 +85,18 @@ pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluatio
     routes::check(context, &mut evaluation);
     certificates::check(context, &mut evaluation);
     check_alert_targets(context, &mut evaluation);
+    check_full_reports(context, &mut evaluation);
     evaluation.finish()
+}
+
+/// What a node has left out of a full report has not ended.
+fn check_full_reports(context: Context<'_>, evaluation: &mut Evaluation) {
+    let is_full = |node: &&Node| context.reports.nodes.get(&node.id).is_some_and(|report| report.is_full());
+    let nodes = list_names(context.members().filter(is_full).map(Node::hostname));
+    if !nodes.is_empty() {
+        [Kind::Route, Kind::Port, Kind::OutOfMemory].into_iter().for_each(|kind| evaluation.mark_kind_unknown(kind));
+        evaluation.add_unchecked(&format!("more routes or tasks may fail on {nodes} than a report can list"));
+    }
 }
 
 fn check_alert_targets(context: Context<'_>, evaluation: &mut Evaluation) {
