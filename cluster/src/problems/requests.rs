@@ -3,12 +3,16 @@
 use std::collections::HashMap;
 
 use itertools::Itertools;
+use skep_common::duration::SECOND_NS;
 use skep_routes::Route;
 
 use super::routes::auth_targets;
 use super::{Context, Evaluation, Kind, list_names};
 use crate::model::{Node, Service, Task};
 use crate::proto::NodeFinding;
+
+/// After this time without a failure, a problem may only be waiting for requests that succeed.
+const QUIET_NS: i64 = 60 * SECOND_NS;
 
 type Report<'a> = (&'a Node, &'a NodeFinding);
 
@@ -30,16 +34,13 @@ impl<'a> FailedRequests<'a> {
         Self(context, reports.into_group_map())
     }
 
-    /// Leaves out the reports from before the service's last change.
-    pub(super) fn of_route(&self, service: &Service, name: &str, route: &'a Route) -> Option<RouteReports<'a>> {
+    /// An update does not end a report, because it may repair nothing.
+    pub(super) fn of_route(&self, name: &str, route: &'a Route) -> Option<RouteReports<'a>> {
         let Self(context, by_subject) = self;
         if by_subject.is_empty() {
             return None;
         }
-        let unchanged_ns = context.age_ns(service.meta.updated_at_ns);
-        let about = |subject: &str| {
-            by_subject.get(subject).into_iter().flatten().copied().filter(move |(_, it)| it.age_ns < unchanged_ns)
-        };
+        let about = |subject: &str| by_subject.get(subject).into_iter().flatten().copied();
         let of_tasks = running_tasks(*context, route).flat_map(|task| about(&task.id).map(move |it| (task, it)));
         let reports = RouteReports { of_route: about(name).collect(), of_tasks: of_tasks.collect() };
         (!reports.of_route.is_empty() || !reports.of_tasks.is_empty()).then_some(reports)
@@ -47,6 +48,11 @@ impl<'a> FailedRequests<'a> {
 }
 
 impl<'a> RouteReports<'a> {
+    /// Whether a request of the route has failed since the service's last change.
+    pub(super) fn has_failed_since_change(&self, context: Context<'_>, service: &Service) -> bool {
+        self.of_route.iter().any(|(_, finding)| finding.age_ns < context.age_ns(service.meta.updated_at_ns))
+    }
+
     /// The cause and the remedy.
     pub(super) fn describe(&self, context: Context<'_>, service: &Service, route: &Route) -> Option<(String, String)> {
         let task_names = self.of_tasks.iter().map(|(task, _)| task.slot_name()).collect_vec();
@@ -57,7 +63,8 @@ impl<'a> RouteReports<'a> {
             None => self.of_route.clone(),
         };
         let (node, finding) = reports.first()?;
-        let mut cause = format!("on {}, {}", list_names(reports.iter().map(|it| it.0.hostname())), finding.cause);
+        let nodes = list_names(reports.iter().map(|(node, _)| node.hostname()));
+        let mut cause = format!("on {nodes}, {}", finding.cause);
         let mut remedy = match finding.remedy.as_str() {
             "" => point_at_logs(context, service, route, node),
             remedy => remedy.to_owned(),
@@ -74,6 +81,10 @@ impl<'a> RouteReports<'a> {
         // A second rollback would bring back what the first has removed.
         if service.previous_spec.is_some() && !service.has_rollback_status() {
             remedy += &format!("; if it began with an update, run `skep service rollback {}`", service.name());
+        }
+        let quiet_ns = context.age_ns(service.meta.updated_at_ns).min(QUIET_NS);
+        if reports.iter().all(|(_, finding)| finding.age_ns >= quiet_ns) {
+            remedy = format!("if it is repaired, send a few requests through {nodes} to show that; otherwise {remedy}");
         }
         Some((cause, remedy))
     }

@@ -139,11 +139,13 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 continue;
             };
             let route_failures = route_failures.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let reports = failed_requests.of_route(service, &name, route);
+            let reports = failed_requests.of_route(&name, route);
             let finding = match judge_route(context, service, route, route_failures, evaluation) {
-                Finding::NoTasks if is_stopped(evaluation, &service.id) => match reports {
-                    Some(_) => judge_stopped(service, evaluation),
-                    None => Finding::Works,
+                Finding::NoTasks if is_stopped(evaluation, &service.id) => match &reports {
+                    Some(reports) if reports.has_failed_since_change(context, service) => {
+                        judge_stopped(service, evaluation)
+                    }
+                    _ => Finding::Works,
                 },
                 finding @ (Finding::NoTasks | Finding::Fails(..)) => finding,
                 finding => match reports.as_ref().and_then(|it| it.describe(context, service, route)) {

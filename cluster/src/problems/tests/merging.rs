@@ -1,6 +1,7 @@
 //! One fault is one problem, and a derived problem names its origin.
 
 use super::*;
+use crate::node_reports::{FINDINGS_MAX, bounded_findings};
 
 fn merged(swarm: &Swarm) -> Vec<Problem> {
     merge(swarm.evaluate().problems)
@@ -112,4 +113,32 @@ fn failing_route_advises_a_rollback_only_if_the_last_change_was_none() {
     swarm.world.roll_back_service("web").unwrap();
     swarm.run(30);
     assert!(!route_problem(&swarm).remedy.contains("rollback"));
+}
+
+#[test]
+fn update_does_not_end_failures_that_no_request_has_followed() {
+    let (mut swarm, home, _) = with_route();
+    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    swarm.report(&home).findings.as_mut().unwrap().findings[0].age_ns = 600 * SECOND;
+    swarm.change(|spec| spec.task.container.image = "new".into(), 30);
+    assert!(
+        route_problem(&swarm).remedy.starts_with(&format!("if it is repaired, send a few requests through {home}"))
+    );
+    swarm.change(|spec| spec.mode = replicated(0, "app").mode, 20);
+    assert_eq!(swarm.listed(), "", "a service that was stopped on purpose");
+}
+
+#[test]
+fn failure_that_a_full_report_leaves_out_has_not_ended_and_hides_no_other_kind() {
+    let (mut swarm, home, _) = with_route();
+    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    let problem = route_problem(&swarm);
+    swarm.report_health();
+    (0..FINDINGS_MAX).for_each(|number| swarm.find(&home, Kind::Route, &format!("{number}.test"), "all failed"));
+    swarm.find(&home, Kind::NodeNetwork, "", "ufw closes 4789/udp");
+    let report = swarm.report(&home);
+    report.findings = report.findings.take().map(bounded_findings);
+    let evaluation = swarm.evaluate();
+    assert_eq!(swarm.listed(), format!("node-network {home}"));
+    assert!(evaluation.is_unknown(&problem) && evaluation.unchecked.concat().contains("than a report can list"));
 }
