@@ -229,6 +229,30 @@ mod extended {
     use super::*;
 
     #[test]
+    fn lasting_failure_outlives_its_traffic_an_update_and_the_agent_until_a_request_succeeds() {
+        let lab = Lab::new(1).unwrap();
+        let node = start(&lab);
+        start_site(node, 1, 500);
+        wait_until(LIMIT + LIMIT, "the saved failure", || {
+            let response = request(node);
+            let saved = std::fs::read_to_string(node.root.join("proxy/failures.json")).unwrap_or_default();
+            saved.contains("web.test").then_some(()).ok_or(response + &saved)
+        });
+        run(node, "service update -q --label-add team=web web");
+        node.kill_agent();
+        node.start_agent().unwrap();
+        wait_until(LIMIT, "the route, without requests", || {
+            let listed = node.skep(&["status", "--format", "{{.Object}}: {{.Remedy}}"]).stdout;
+            listed
+                .starts_with("web.test: if it is repaired, send a few requests through node1")
+                .then_some(())
+                .ok_or(listed)
+        });
+        node.skep(&["exec", &swarm::container_of(node, "web"), "sh", "-c", "echo 200 >/status"]).ok();
+        wait_for_orders(node, "200", None);
+    }
+
+    #[test]
     fn reboot_runs_pre_stop_hooks_and_revives_no_old_out_of_memory_kill() {
         let lab = Lab::new(2).unwrap();
         let server = Server::boot(&lab, 2, &[]).unwrap();
