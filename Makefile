@@ -31,7 +31,7 @@ LINTED := env $(if $(shell clippy-driver --version 2>/dev/null),RUSTC_WORKSPACE_
 COMPILE := $(LINTED) $(CARGO) build --locked --workspace --profile quick --example lab
 BINARY_UNDER_TEST := $(if $(subst $(QUICK)/skep,,$(SKEP_BIN)),,--bin skep)
 # What `--tests` selects, and also the end-to-end tests, which cargo cannot add to that option.
-TEST_PROGRAMS := --exclude skep-compat --lib --bin skep --bin skep-client --test '*'
+TEST_PROGRAMS := --lib --bin skep --bin skep-client --test '*'
 EVERYTHING := --lib --bins --tests --examples
 TOOLS := .ci/with-tools
 RUN_TESTS := $(LINTED) .ci/test --locked --cargo-profile quick
@@ -151,7 +151,6 @@ $(PARTS:%=test-all-%) test-vagrant: export SIGNING_KEY :=
 
 test-all-host: deps-all compiled
 	SKEP_TEST_ALL=1 $(TOOLS) $(HOST_TESTS)
-	$(CARGO) check --locked -p skep-compat --features sim
 
 # ID-mapped mounts, seccomp notifications, and joining a mount namespace need a newer kernel. So does the harness of the demo's tests.
 NEW_KERNEL_TESTS := userns:: oci_user_namespace_maps oci_spec_file_system_cases oci_seccomp_notify or_existing_mount_namespace \

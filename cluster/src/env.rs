@@ -17,9 +17,6 @@ use tokio::sync::oneshot;
 use crate::liveness::{self, Liveness};
 use crate::metrics::AgentMetrics;
 
-#[allow(deprecated)]
-pub use crate::compat::Surroundings;
-
 /// The maximum delay before [`Clock::sleep_until`] notices a wall clock change or a resume from suspend.
 const WALL_CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(20);
 

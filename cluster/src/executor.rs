@@ -34,9 +34,6 @@ use crate::model::{
     NodeDescription, NodeId, PortConfig, Task, TaskCause, TaskId, TunnelEnd,
 };
 
-#[allow(deprecated)]
-pub use crate::compat::{CannotOpen, Configured, Observed, Opened};
-
 /// Why an executor operation for a task failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutorError {

@@ -126,7 +126,7 @@ fn cluster_modules_import_only_their_allowed_modules() {
         files.extend(Some(root.join(format!("{part}.rs"))).filter(|file| file.is_file()));
         assert!(!files.is_empty(), "{part} is gone: take it out of the rules");
         for file in files {
-            let text = std::fs::read_to_string(&file).unwrap().replace("pub use crate::compat::", "");
+            let text = std::fs::read_to_string(&file).unwrap();
             for name in named(&text).into_iter().filter(|name| !allowed.contains(name.as_str())) {
                 broken.push(format!("{} imports crate::{name}", file.strip_prefix(&root).unwrap().display()));
             }

@@ -22,7 +22,6 @@ mod chunking;
 pub mod client;
 #[path = "../api/src/codec.rs"]
 mod codec;
-mod compat;
 mod control;
 pub mod data_guard;
 mod dispatcher;
@@ -64,9 +63,6 @@ mod usage;
 mod volumes;
 
 pub use error::Error;
-
-#[allow(deprecated)]
-pub use compat::{measures, surroundings, wire};
 
 /// The default port on which a manager listens.
 pub(crate) const DEFAULT_PORT: u16 = 2377;

@@ -14,9 +14,6 @@ use prometheus_client::registry::Registry;
 
 use crate::executor::Usage;
 
-#[allow(deprecated)]
-pub use crate::compat::Measures;
-
 /// A label with its value.
 type Label = [(&'static str, String); 1];
 type IntGauge = Gauge<u64, AtomicU64>;

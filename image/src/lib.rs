@@ -19,7 +19,6 @@
 
 mod auth;
 mod builder;
-mod compat;
 mod config;
 mod digest;
 mod download;
@@ -69,9 +68,3 @@ pub use save::{SaveError, SavedImage, save, save_without_layers};
 pub use search::search;
 pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
 pub use unpack::{UnpackError, decompress, padded_gzip_decoder, padded_zstd_decoder};
-
-#[allow(deprecated)]
-pub use compat::{
-    Edition, Found, Resolver, addresses_of, addresses_of_now, http_client, install_crypto_provider, kept_login,
-    made_for, manifest_of, own_images, pin, resolve_blocking, resolve_host_name, shared_blob, tls_client,
-};

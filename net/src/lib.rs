@@ -12,7 +12,6 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
-mod compat;
 pub mod dns;
 mod host;
 mod kernel;
@@ -59,6 +58,3 @@ pub use reconcile::diagnose::tunnel_probe::{MarkerListener, TunnelState};
 pub use reconcile::observe::is_physical_link;
 pub use skep_common::PortProtocol;
 pub use state::store::{NetworkSpec, NetworkStore};
-
-#[allow(deprecated)]
-pub use compat::{Doors, NumberedSeal, SealedPeer, have_descriptors, is_device, is_network_closed};

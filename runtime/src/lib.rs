@@ -22,7 +22,6 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
 pub mod cdi;
-mod compat;
 mod copy;
 mod docker_paths;
 mod error;
@@ -80,6 +79,3 @@ pub use streams::early_attach::{Ahead, Awaited};
 pub use streams::exec::ExecOptions;
 pub use streams::session::{FarEnd, Peer, Session};
 pub use streams::stats::{InterfaceTraffic, StatsSample, TopRow, Traffic, UsageSample};
-
-#[allow(deprecated)]
-pub use compat::{made_up_name, pack_here, unpack_here};

@@ -15,7 +15,6 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
 
-mod compat;
 mod containers;
 mod failure;
 mod frames;
@@ -41,9 +40,6 @@ use skep_engine::Engine;
 use skep_engine::images::BuildRelay;
 use skep_engine::swarm::AgentProgram;
 use skep_image::Environment;
-
-#[allow(deprecated)]
-pub use compat::Terms;
 
 /// State shared by all request handlers.
 #[derive(Debug, Clone)]

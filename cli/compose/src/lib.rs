@@ -17,7 +17,6 @@
 
 mod bundle;
 mod canonical;
-mod compat;
 mod config;
 mod deferred;
 mod dotenv;
@@ -53,9 +52,6 @@ pub use local::LocalProject;
 pub use location::{Error, Place, Result, Warning};
 pub use project::{DEFAULT_NETWORK, Project, Source, is_valid_project_name, restarts_with};
 pub use pulls::ImagePolicy;
-
-#[allow(deprecated)]
-pub use compat::{complete, is_name};
 
 /// Environment variables by name.
 pub type Environment = std::collections::BTreeMap<String, String>;

@@ -16,7 +16,6 @@
 mod assets;
 mod certificate;
 mod changes;
-mod compat;
 mod failure;
 mod fields;
 mod guard;

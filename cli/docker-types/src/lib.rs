@@ -9,7 +9,6 @@
 #![allow(missing_docs)] // The fields' documentation is docker's: https://docs.docker.com/reference/api/engine/
 
 pub mod blob;
-mod compat;
 pub mod container;
 pub mod create;
 pub mod event;
@@ -41,9 +40,6 @@ use serde_json::Value;
 
 use self::json::Lenient;
 use skep_base::error::{Error, Result};
-
-#[allow(deprecated)]
-pub use compat::moment;
 
 /// The Docker API version that these types describe.
 pub const API_VERSION: &str = "1.50";

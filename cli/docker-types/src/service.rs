@@ -15,9 +15,6 @@ use super::mount::{Driver, Mount};
 use super::privileges::Privileges;
 use skep_base::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::KeptPort;
-
 with_parts! {
     ServiceSpec: other;
     TaskSpec: other;

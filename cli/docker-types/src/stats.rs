@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Empty, NEVER};
 
-#[allow(deprecated)]
-pub use crate::compat::{ProcessorTime, Processors};
-
 /// A sample of a container's resource usage, with the CPU counters of the previous sample.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

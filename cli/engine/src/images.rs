@@ -43,8 +43,6 @@ use crate::time::{parse_time_arg, rfc3339};
 pub use complete_archive::require_complete_archive;
 #[doc(hidden)]
 pub use compressed::{decompress_archive, decompress_verified_archive};
-#[allow(deprecated)]
-pub use skep_buildkit::BuildNews;
 pub use skep_buildkit::{
     BuildKit, BuildPlace, BuildProgress, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
     StepCount, StepOutput,

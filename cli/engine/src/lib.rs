@@ -23,7 +23,6 @@ mod advertised;
 pub mod agent;
 pub mod blobs;
 mod client;
-mod compat;
 pub mod compose;
 pub mod containers;
 mod convert;

@@ -12,9 +12,6 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 
-#[allow(deprecated)]
-pub use crate::compat::kept_login;
-
 /// A login request.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

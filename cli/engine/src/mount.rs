@@ -2,9 +2,6 @@
 
 pub use skep_base::mount::{Kind, MountSpec, PROPAGATIONS, validate_mount};
 
-#[allow(deprecated)]
-pub use crate::compat::check;
-
 /// SELinux relabelling (`z`, `Z`) of a service's bind mounts, which is stored in container labels.
 pub mod relabel {
     pub use skep_base::mount::relabel::to_container_labels;

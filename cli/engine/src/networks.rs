@@ -30,9 +30,6 @@ use crate::docker::{reject_if_set, reject_unknown_fields};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::Joining;
-
 /// The timeout for asking the swarm whether a name is taken. Local networks can be created without its response.
 const NAME_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 

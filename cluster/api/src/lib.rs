@@ -8,7 +8,6 @@
 mod authority;
 mod certificate;
 mod codec;
-mod compat;
 mod container;
 mod network_key;
 mod proxy;

@@ -86,6 +86,3 @@ pub(crate) use task::{PortStatus, ResourceRequirements, RestartPolicy, TaskStatu
 pub use tunnel::{TunnelEnd, TunnelProgram};
 pub use update::{MONITOR_DEFAULT_NS, UpdateConfig};
 pub(crate) use update::{Phase, UPDATE_IN_PROGRESS};
-
-#[allow(deprecated)]
-pub use crate::compat::Place;

@@ -9,16 +9,6 @@ mod managers;
 #[path = "../../examples/sim.rs"]
 mod sim;
 
-/// What programs of earlier releases use of the simulator.
-#[allow(warnings, clippy::all, clippy::restriction, reason = "generated code")]
-#[path = "../../../tests/compat/src"]
-mod released {
-    #[macro_use]
-    mod macros;
-    #[rustfmt::skip]
-    mod sim_paths;
-}
-
 use std::process::Command;
 
 /// Set in the child process that runs one seed.

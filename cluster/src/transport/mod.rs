@@ -36,9 +36,6 @@ use skep_common::ErrorKind;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-#[allow(deprecated)]
-pub use crate::compat::channel_with;
-
 /// The HTTP/2 flow control window of one call. A slow reader fills this, not the connection's window.
 const CALL_WINDOW: u32 = 256 << 10;
 /// The HTTP/2 flow control window of a connection; once it is full, all calls on it stall. A log reader leaves one call

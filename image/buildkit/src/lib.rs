@@ -11,7 +11,6 @@
 
 mod agents;
 mod attributes;
-mod compat;
 mod directory;
 pub mod dockerfile;
 mod export;
@@ -59,9 +58,6 @@ use self::session::Session;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
-
-#[allow(deprecated)]
-pub use compat::BuildNews;
 
 /// The maximum message size, the same as in BuildKit's client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;

@@ -12,7 +12,6 @@ pub mod archive;
 pub mod attributes;
 #[cfg(target_os = "linux")]
 pub mod blocking;
-mod compat;
 pub mod compression;
 #[cfg(target_os = "linux")]
 pub mod confined;
@@ -55,6 +54,3 @@ pub use architecture::{host_architecture, to_go_architecture};
 pub use error::ErrorKind;
 pub use health::HealthCheck;
 pub use port::PortProtocol;
-
-#[allow(deprecated)]
-pub use compat::{alone, architecture, at_once, keyed, programs, words};

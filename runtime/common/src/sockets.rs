@@ -11,9 +11,6 @@ use std::path::Path;
 
 use crate::PortProtocol;
 
-#[allow(deprecated)]
-pub use crate::compat::linux::served_connections;
-
 /// TCP socket states, from `linux/tcp_states.h`.
 const ESTABLISHED: u8 = 1;
 const SYN_RECEIVED: u8 = 3;

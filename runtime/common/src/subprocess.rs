@@ -4,9 +4,6 @@ use std::io;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-#[allow(deprecated)]
-pub use crate::compat::end_within;
-
 /// How often the child is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

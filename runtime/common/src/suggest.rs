@@ -1,8 +1,5 @@
 //! "Did you mean" suggestions for mistyped words.
 
-#[allow(deprecated)]
-pub use crate::compat::closest;
-
 /// The candidate of which `input` is most likely a misspelling or a prefix.
 pub fn closest_match<'a>(input: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let input = input.to_lowercase().replace('-', "_");

@@ -67,6 +67,3 @@ pub(crate) use mounts::{mount_stopped_container_files, open_rootfs_without_submo
 pub use skep_common::procfs::start_ticks as start_time;
 pub(crate) use spec::expand_devices;
 pub use sys::{share_heaps, trim_memory};
-
-#[allow(deprecated)]
-pub use crate::compat::{handed_over, trim_stack};

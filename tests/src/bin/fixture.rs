@@ -1,32 +1,12 @@
-//! Records what later releases must stay compatible with.
-//!
-//! - `skep-fixture` writes tests/fixtures/COMMIT.tar.gz for each earlier release that has none: a node's root as that
-//!   release leaves it. Run it as root after `.ci/releases`.
-//! - `skep-fixture api VERSION SOURCE JSON` writes a release's module of tests/compat; see the README there.
+//! Writes tests/fixtures/COMMIT.tar.gz for each earlier release that has none: a node's root as that release leaves it.
+//! Run it as root after `.ci/releases`.
 
-mod fixture {
-    mod checks;
-    pub(crate) mod compat;
-    mod rustdoc;
-    mod syntax;
-}
-
-use anyhow::{Result, bail};
+use anyhow::Result;
 use skep_tests::Lab;
 use skep_tests::program::tool;
 use skep_tests::releases::{ALL, FIXTURE_ADDRESS};
 
 fn main() -> Result<()> {
-    match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
-        [] => write_missing_roots(),
-        [command, version, source, json] if command == "api" => {
-            fixture::compat::write_release(version, source.as_ref(), json.as_ref())
-        }
-        _ => bail!("usage: skep-fixture [api VERSION SOURCE JSON]"),
-    }
-}
-
-fn write_missing_roots() -> Result<()> {
     for release in ALL.into_iter().filter(|release| !release.fixture().exists()) {
         let lab = Lab::without_images(1)?;
         let node = lab.node(1).clone().with_binary(release.binary()?);

@@ -85,9 +85,9 @@ fn ci_gives_each_test_a_process_and_reports_its_time_even_after_a_failure() {
 /// Guards `TEST_PROGRAMS` in the Makefile. nextest cannot run doctests, so a crate that enables them needs a `cargo test --doc` there.
 #[test]
 fn make_test_selects_every_target_that_has_tests() {
-    let query = r#"[.packages[] | (.name == "skep-compat") as $excluded | .targets[]
+    let query = r#"[.packages[] | .targets[]
         | ((.kind[0] | IN("lib", "test")) or (.name | IN("skep", "skep-client"))) as $selected
-        | select(.doctest or (.test and ($excluded or ($selected | not)))).name]"#;
+        | select(.doctest or (.test and ($selected | not))).name]"#;
     assert_eq!(shell(&format!("cargo metadata --offline --no-deps --format-version 1 | jq -c '{query}'")).ok(), "[]");
 }
 

@@ -10,7 +10,7 @@ use skep_engine::docker::create::{CreateRequest, CreateResponse, UpdateRequest};
 use skep_engine::images::{PlatformChoice, PullPolicy};
 use skep_engine::{Error, ErrorKind};
 
-use super::compat;
+use super::api_versions;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Body, FiltersParam, Flag, Query};
@@ -37,7 +37,7 @@ pub(super) async fn create_container(
     let none_if_empty = |text: String| (!text.is_empty()).then_some(text);
     let (name, platform) = (none_if_empty(params.name), none_if_empty(params.platform));
     let mut request = CreateContainer { name, platform, body, ..CreateContainer::default() };
-    let warnings = compat::upgrade_create_request(&mut request, version)?;
+    let warnings = api_versions::upgrade_create_request(&mut request, version)?;
     let engine = node.engine.clone();
     let request = run_for_request(move || {
         engine.check_container(&request)?;
@@ -68,7 +68,7 @@ pub(super) async fn update_container(
     Path(id): Path<String>,
     Body(mut body): Body<UpdateRequest>,
 ) -> Result<Json<Value>> {
-    compat::upgrade_update_request(&mut body.resources, version);
+    api_versions::upgrade_update_request(&mut body.resources, version);
     run_for_request(move || node.engine.update_container(&id, &UpdateContainer::read(&body)?)).await?;
     Ok(Json(json!({ "Warnings": null })))
 }

@@ -3,8 +3,8 @@
 //! A Docker client calls `attach` and `wait` before it starts a container. Both respond at once and apply to the
 //! container's next run, regardless of which client starts it.
 
+mod api_versions;
 mod attach;
-mod compat;
 mod create;
 mod exec;
 mod execs;

@@ -3,8 +3,8 @@
 //! An update names the object version that the client read (optimistic locking). A stale version fails with Docker's "update out of
 //! sequence" message and a server error status, which clients recognize.
 
+mod api_versions;
 mod cluster;
-mod compat;
 mod logs;
 mod nodes;
 mod secrets;

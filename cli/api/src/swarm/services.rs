@@ -12,7 +12,7 @@ use skep_engine::services::image::Pinning;
 use skep_engine::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
 
-use super::{ObjectVersionParam, compat, logs};
+use super::{ObjectVersionParam, api_versions, logs};
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::images::registry_options;
@@ -180,11 +180,11 @@ async fn update_service(
         let pull_options = registry_options(&node, &headers).await?;
         let digest_pinning = Pinning { with_previous_auth, ..digest_pinning_options(api_version, &pull_options) };
         replace_builtin_network_ids(&node, &mut spec).await;
-        if api_version < compat::ALL_FIELDS_SINCE
+        if api_version < api_versions::ALL_FIELDS_SINCE
             && let Some(container) = &mut spec.task_template.container_spec
         {
             let current_container_spec = swarm.service(&id).await?.spec.task_template.container_spec;
-            compat::preserve_newer_fields(api_version, container, current_container_spec.unwrap_or_default());
+            api_versions::preserve_newer_fields(api_version, container, current_container_spec.unwrap_or_default());
         }
         swarm.update_service(&id, version, &spec, &pull_options, digest_pinning).await?
     };

@@ -41,9 +41,6 @@ use crate::docker::container::Summary;
 use crate::engine::Engine;
 use crate::error::Result;
 
-#[allow(deprecated)]
-pub use crate::compat::{ComposeNews as News, Which, image_of};
-
 /// The label that holds the project name, set on all of a project's objects.
 pub const PROJECT: &str = "com.docker.compose.project";
 /// The label of a container's service.

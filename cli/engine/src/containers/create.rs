@@ -13,9 +13,6 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::images::PlatformChoice;
 
-#[allow(deprecated)]
-pub use crate::compat::{Begun, Unfinished};
-
 /// A request to create a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -24,6 +24,3 @@ pub use prune::{PruneContainers, PrunedContainers};
 pub use remove::RemoveContainer;
 pub use run::NewContainer;
 pub use update::UpdateContainer;
-
-#[allow(deprecated)]
-pub use crate::compat::{Begun, Unfinished};

@@ -12,9 +12,6 @@ use crate::docker::container::Top;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::in_full;
-
 /// The columns that `ps -ef` shows.
 const PS_EF_COLUMNS: [&str; 8] = ["uid", "pid", "ppid", "c", "stime", "tname", "time", "cmd"];
 /// The columns that `ps aux` shows.

@@ -5,9 +5,6 @@ use skep_runtime::{InterfaceTraffic, StatsSample};
 use crate::docker::stats::{BlockEntry, Blocks, CpuStats, CpuUsage, Interface, Memory, Pids, Stats, Throttling};
 use crate::time::rfc3339;
 
-#[allow(deprecated)]
-pub use crate::compat::shown;
-
 /// Converts a sample to Docker's stats; `previous_stats` holds those of the preceding sample. For a container that is not running, only the
 /// name and ID are set.
 pub fn to_docker_stats(sample: StatsSample, previous_stats: Option<&Stats>) -> Stats {

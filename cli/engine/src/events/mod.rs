@@ -22,9 +22,6 @@ use crate::filters::Filters;
 use crate::streams;
 use crate::time::rfc3339;
 
-#[allow(deprecated)]
-pub use crate::compat::News;
-
 /// How long to wait for the managers' past events before continuing without them.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 

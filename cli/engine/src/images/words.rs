@@ -2,9 +2,6 @@
 
 use skep_image::{LayerEvent, Loaded, Pushed, Reference};
 
-#[allow(deprecated)]
-pub use crate::compat::{of_layer, pulled, pulling, pushed, pushing};
-
 /// The status of a tag that is skipped when all tags of a repository are pulled.
 pub const SKIPPED: &str = "Skipped: not an image";
 

@@ -45,9 +45,6 @@ use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::swarm::AgentProgram;
 
-#[allow(deprecated)]
-pub use crate::compat::{Fate, VolumeWay, Wishes};
-
 /// One run of a migration. No other can begin on this host while it exists.
 #[derive(Debug)]
 pub struct Migration {

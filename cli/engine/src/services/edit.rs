@@ -24,9 +24,6 @@ use crate::docker::mount::Mount;
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::overridden;
-
 /// A pseudo-capability that clears the capabilities specified so far.
 const RESET: &str = "CAP_RESET";
 

@@ -48,9 +48,6 @@ use edit::Edit;
 use image::Pinning;
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
-#[allow(deprecated)]
-pub use crate::compat::drop_unheeded;
-
 /// How many generated service names are tried when the names turn out to be in use.
 const NAME_ATTEMPTS_MAX: usize = 10;
 

@@ -74,9 +74,6 @@ pub use self::route_check::services_to_check;
 pub use self::routes::validate_routes;
 pub use self::volumes::{StackVolume, StackVolumes};
 
-#[allow(deprecated)]
-pub use crate::compat::{Told, of_stack};
-
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
 

@@ -21,9 +21,6 @@ use crate::blocking::{blocking_read, run_blocking};
 use crate::engine::Engine;
 use crate::error::Result;
 
-#[allow(deprecated)]
-pub use crate::compat::{Teller, detach_keys};
-
 impl Engine {
     /// Runs a process in a container; returns once it has started.
     ///

@@ -5,9 +5,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::{advertise, with_port};
-
 /// The default TCP port on which swarm managers listen.
 pub const PORT: u16 = 2377;
 

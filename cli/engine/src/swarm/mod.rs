@@ -42,9 +42,6 @@ use crate::error::{Error, Result};
 pub use join::Founded;
 pub use start::AgentProgram;
 
-#[allow(deprecated)]
-pub use crate::compat::HowToJoin;
-
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
 

@@ -30,9 +30,6 @@ use crate::swarm::engine_hooks::AgentEngine;
 use crate::swarm::log;
 use crate::swarm::metrics::{self, Metrics, MetricsAddress};
 
-#[allow(deprecated)]
-pub use crate::compat::Serving;
-
 /// How often to check whether a swarm network has become available on this node.
 const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

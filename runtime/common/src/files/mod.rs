@@ -28,9 +28,6 @@ pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve
 pub use size::{DirectorySize, directory_size};
 pub use tree::{is_on_own_disk, is_own, make_directory, make_directory_for_all, remove_file, remove_replaced};
 
-#[allow(deprecated)]
-pub use crate::compat::linux::store_news;
-
 /// A failed operation on a file or directory.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}{}", remedy(source), path = path.display())]

@@ -12,9 +12,6 @@ use gotmpl::parse::Parser;
 use gotmpl::{Template, TemplateError, Value as Item};
 use serde_json::Value;
 
-#[allow(deprecated)]
-pub use crate::compat::compile_with;
-
 /// The field of a row that holds its labels, and that templates call: `{{.Label "key"}}`.
 pub const METHOD: &str = "Label";
 

@@ -24,13 +24,10 @@ fn product_code_does_not_hardcode_amd64() {
     );
 }
 
-/// Variants, fields and trait methods cannot leave their definitions, and do not match.
+/// A renamed item keeps no alias: see "Compatibility" in CONTRIBUTING.md.
 #[test]
-fn deprecated_items_are_in_the_compat_module_of_their_crate() {
-    let item = Regex::new(r#"#\[deprecated([^"\]]|"[^"]*")*\]\s*(#\[.*\]\s*)*pub [a-z]+ "#).unwrap();
-    let paths = PRODUCT.iter().filter(|(_, code)| item.is_match(code)).map(|(path, _)| path);
-    let (in_compat, elsewhere): (Vec<_>, Vec<_>) = paths.partition(|path| path.ends_with("/src/compat.rs"));
-    assert!(!in_compat.is_empty() && elsewhere.is_empty(), "move deprecated items to src/compat.rs: {elsewhere:#?}");
+fn no_item_is_deprecated() {
+    assert_only_in("", r"#\[deprecated", &[]);
 }
 
 #[test]
@@ -66,8 +63,7 @@ fn product_code_does_not_use_the_reader_of_the_tar_crate() {
 fn local_variables_avoid_vague_words() {
     let vague = "asked|told|said|heard|news|wanted|given|begun|patience|surroundings|brain|anew";
     let binding = Regex::new(&format!(r"(?-u)(let (mut )?|\(\|)(\w+_)?({vague})(_\w+)?( =|:|\|)")).unwrap();
-    // tests/compat holds unchanged programs of earlier releases.
-    let paths = members().into_iter().filter(|member| member != "tests/compat").flat_map(|member| sources(&member));
+    let paths = members().into_iter().flat_map(|member| sources(&member));
     let found: Vec<_> =
         paths.filter_map(|path| Some(format!("{path}: {}", binding.find(&read(&path))?.as_str()))).collect();
     assert!(found.is_empty(), "rename these vague variables: {found:#?}");

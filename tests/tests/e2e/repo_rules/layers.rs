@@ -55,8 +55,7 @@ fn workspace_dependencies(member: &str) -> BTreeSet<String> {
 
 #[test]
 fn crates_depend_only_on_lower_layers() {
-    // The programs of earlier releases use every library.
-    let listed = DEPENDENCIES.iter().map(|(member, _)| *member).chain(["tests/compat"]);
+    let listed = DEPENDENCIES.iter().map(|(member, _)| *member);
     assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), BTreeSet::from_iter(members()));
     for (member, allowed) in DEPENDENCIES {
         let allowed: BTreeSet<String> = allowed.split_whitespace().map(str::to_owned).collect();
@@ -175,7 +174,7 @@ fn modules_import_only_from_lower_layers() {
         let root = format!("{member}/src");
         for path in sources(&root).iter().filter(|path| !is_test(path) && !path.ends_with("/properties.rs")) {
             let module = path[root.len() + 1..].split(['/', '.']).next().unwrap();
-            if matches!(module, "lib" | "compat") {
+            if module == "lib" {
                 continue;
             }
             let module_layer = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));

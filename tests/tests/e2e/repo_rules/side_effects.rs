@@ -21,7 +21,7 @@ fn only_allowlisted_source_files_read_environment_variables() {
             // The proxy variables and `SSL_CERT_DIR`.
             "net/http/src/{proxy,tls}.rs",
             // Only when the application requests it.
-            "image/src/{environment,compat}.rs",
+            "image/src/environment.rs",
         ],
     );
 }

@@ -13,7 +13,7 @@ fn time_limits_in_tests_are_scaled() {
     let unscaled = Regex::new(&format!(r"({timeout}|{deadline})\s*({limit})").replace(r"\b", r"(?-u:\b)")).unwrap();
     let mut found = Vec::new();
     for path in members().iter().flat_map(|member| sources(member)) {
-        if path.starts_with("tests/compat/") || path.starts_with("tests/src/bin/bench/") {
+        if path.starts_with("tests/src/bin/bench/") {
             continue;
         }
         let source = read(&path);

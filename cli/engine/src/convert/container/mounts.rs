@@ -13,9 +13,6 @@ use crate::docker::mount::Mount;
 use crate::docker::{Named, reject_if_set, reject_unknown_fields};
 use crate::error::{Error, Result};
 
-#[allow(deprecated)]
-pub use crate::compat::{as_bind, bind, bind_from};
-
 /// All mounts of a request. Duplicate targets are rejected, except for entries of `Volumes`.
 ///
 /// # Errors
