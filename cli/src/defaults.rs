@@ -7,6 +7,7 @@ use std::fs;
 use anyhow::{Result, anyhow};
 use serde::Deserialize;
 use serde_json::Value;
+use skep_common::input;
 
 use crate::args::container::{Bytes, Command as OfContainer};
 use crate::args::image::Command as OfImage;
@@ -99,10 +100,10 @@ fn apply_default_settings(command: &mut Command, settings: &Settings, default_pl
 impl Settings {
     fn read_docker_config() -> serde_json::Result<Self> {
         let file = context::registry_environment().docker_config_file();
-        let text = file.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let text = file.and_then(|path| input::read_text_lossy(path).ok()).unwrap_or_default();
         match text.trim_ascii() {
-            [] => Ok(Self::default()),
-            text => serde_json::from_slice(text),
+            "" => Ok(Self::default()),
+            text => serde_json::from_str(text),
         }
     }
 

@@ -10,6 +10,10 @@ mod upgrade;
 pub use key_file::{decode_key, is_key_locked};
 pub use upgrade::UpgradeSnapshots;
 
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
@@ -93,6 +97,20 @@ pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i
     Ok([MAGIC.as_slice(), &length.to_le_bytes(), &description, &ciphertext].concat())
 }
 
+/// Reads a snapshot file. A swarm's state has no size limit, so the header decides: of any other file only the first bytes are returned,
+/// which [`describe`] refuses.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn read_snapshot_file(path: &Path) -> io::Result<Vec<u8>> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    (&mut file).take(MAGIC.len() as u64).read_to_end(&mut bytes)?;
+    if bytes == MAGIC {
+        file.read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
+}
+
 /// The description and the encrypted state, after verifying the checksum.
 fn split_and_verify(file_bytes: &[u8]) -> Result<(Description, &[u8]), Error> {
     let remaining_bytes =
@@ -155,7 +173,7 @@ mod tests {
     #[test]
     fn swarm_snapshot_from_earlier_release_is_readable() {
         let (path, key) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/saved"), [7; 32]);
-        if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") && !std::path::Path::new(path).exists() {
+        if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") && !Path::new(path).exists() {
             std::fs::write(path, encode_encrypted_snapshot(&state(), &key, 5).unwrap()).unwrap();
         }
         let file = std::fs::read(path).expect("SKEP_GOLDEN=write makes it");

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use skep_common::ErrorKind;
+use skep_common::input;
 use thiserror::Error;
 
 use self::docker::DockerSettings;
@@ -225,9 +226,10 @@ impl Registries {
     }
 
     fn load_conf_file(&mut self, path: &Path) -> Result<(), RegistriesError> {
-        let bytes = fs::read(path).map_err(|source| RegistriesError::Read { path: path.into(), source })?;
+        let text =
+            input::read_text_lossy(path).map_err(|source| RegistriesError::Read { path: path.into(), source })?;
         // Lossy decoding is safe: registry names are ASCII, so text in another encoding can only be in comments.
-        self.add_entries_from_text(path, &String::from_utf8_lossy(&bytes))
+        self.add_entries_from_text(path, &text)
     }
 
     fn load_conf_directory(&mut self, directory: &Path) -> Result<(), RegistriesError> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Deserialize;
+use skep_common::input;
 use skep_common::subprocess::wait_or_kill;
 
 use crate::message::Login;
@@ -45,7 +46,7 @@ struct HelperAnswer {
 pub(crate) fn find(registry: &str, repository: &str) -> Result<Option<Login>> {
     for path in list_files() {
         let error_context = || format!("cannot read the credentials for {registry} from {}", path.display());
-        let text = match std::fs::read_to_string(&path) {
+        let text = match input::read_text(&path) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
             text => text.with_context(error_context)?,
         };

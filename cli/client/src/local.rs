@@ -12,6 +12,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use serde::Serialize;
+use skep_common::input;
 use skep_compose::{Bundle, Config, LocalProject, Project};
 
 use crate::message::{self, BYTES_MAX, Login, Request, StackFiles};
@@ -125,12 +126,10 @@ impl Local {
     }
 
     fn read_file(&self, path: &str, limit: usize) -> Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        fs::File::open(path)?.take(limit.min(BYTES_MAX + 1) as u64).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() <= BYTES_MAX, "it is larger than {} MiB", BYTES_MAX >> 20);
+        let bytes = input::read(fs::File::open(path)?.take(limit as u64), BYTES_MAX)?;
         if self.command_line.names_env_file(path) {
-            let text = String::from_utf8_lossy(&bytes);
-            let names = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.contains('='));
+            let (text, _) = input::decode_lossy(&bytes);
+            let names = text.lines().filter(|line| !line.contains('='));
             lock(&self.env_file_variables).extend(names.map(|name| name.trim_start().to_owned()));
         }
         Ok(bytes)

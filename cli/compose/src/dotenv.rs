@@ -9,13 +9,13 @@ use crate::{Environment, text};
 
 const INVALID_LINE: &str = "the line is not in NAME=VALUE format";
 
-/// Returns the text without its byte order mark. A file with CR line endings is refused, because it would be read as one variable.
-fn content<'a>(file: &str, text: &'a str) -> Result<&'a str> {
+/// Refuses a file with CR line endings, because it would be read as one variable.
+fn check_line_endings(file: &str, text: &str) -> Result<()> {
     if !text.contains('\n') && text.trim_end().contains('\r') {
         let first_line = Place { file: Arc::from(file), line: 1 };
         return Err(Error::at(&first_line, "the file has CR line endings: save it with LF or CRLF"));
     }
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
+    Ok(())
 }
 
 /// Adds the variables of a file to `file_variables`, which holds those of earlier files. Values may refer to `environment`, or else to
@@ -32,7 +32,7 @@ pub(crate) fn parse_env_file(
 ) -> Result<()> {
     let mut visible_variables = file_variables.clone();
     visible_variables.extend(environment.clone());
-    let text = content(file, text)?;
+    check_line_endings(file, text)?;
     let (mut position, mut size) = (Place { file: Arc::from(file), line: 1 }, TreeSize::default());
     let (mut rest, mut previous_statement) = (text, text);
     while let Some(statement) = skip_to_next_statement(&mut rest) {
@@ -66,8 +66,9 @@ pub(crate) fn parse_env_file(
 /// # Errors
 /// A line is not a variable definition.
 pub(crate) fn parse_raw_env_file(file: &str, text: &str, environment: &Environment) -> Result<Environment> {
+    check_line_endings(file, text)?;
     let mut variables = Environment::new();
-    for (index, line) in content(file, text)?.lines().map(str::trim_start).enumerate() {
+    for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }

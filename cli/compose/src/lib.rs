@@ -44,7 +44,6 @@ mod text;
 pub mod values;
 mod yaml;
 
-pub use crate::text::decode;
 pub use bundle::Bundle;
 pub use config::Config;
 pub use load::{Loaded, Request, load, load_env_files};

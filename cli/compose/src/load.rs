@@ -135,7 +135,6 @@ pub(crate) fn read_file(request: &Request<'_>, path: &Path) -> Result<String> {
 pub(crate) fn file_open_error(path: &Path, failure: &io::Error) -> Error {
     let reason = match failure.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
-        io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
         _ => failure.to_string(),
     };
     Error::new(format!("open {}: {reason}", path.display()))

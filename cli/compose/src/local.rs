@@ -1,11 +1,12 @@
 //! Loads a project from the files of this machine. No other module of the crate reads the disk or the standard input.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use crate::node::BYTES_MAX;
-use crate::{Bundle, Config, Environment, Error, Loaded, Request, Result, decode};
+use skep_common::input::{self, FILE_BYTES_MAX};
+
+use crate::text::decode;
+use crate::{Bundle, Config, Environment, Error, Loaded, Request, Result};
 
 /// The file name that selects the standard input.
 const STDIN: &str = "-";
@@ -105,7 +106,7 @@ impl LocalProject {
     pub fn load_bundle(&self) -> Result<(Loaded, Bundle)> {
         let mut loaded_project = self.load()?;
         crate::bundle::check_bind_sources(&mut loaded_project)?;
-        let stack_bundle = Bundle::new(&loaded_project, &read_bytes)?;
+        let stack_bundle = Bundle::new(&loaded_project, &|path| input::read_file(path))?;
         Ok((loaded_project, stack_bundle))
     }
 
@@ -137,7 +138,7 @@ impl LocalProject {
     fn with_request<T>(&self, load: fn(&Request<'_>) -> Result<T>) -> Result<T> {
         // The standard input can be read only once.
         let stdin_bytes = match self.files.iter().any(|file| file == Path::new(STDIN)) {
-            true => read_bounded(io::stdin())
+            true => input::read(io::stdin(), FILE_BYTES_MAX)
                 .map_err(|error| Error::new(format!("cannot read the standard input: {error}")))?,
             false => Vec::new(),
         };
@@ -162,17 +163,5 @@ fn absolute(path: &Path) -> Result<PathBuf> {
 }
 
 fn read_text(path: &Path) -> io::Result<String> {
-    Ok(decode(&read_bytes(path)?))
-}
-
-fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    read_bounded(File::open(path)?)
-}
-
-fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    match source.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? {
-        0..=BYTES_MAX => Ok(bytes),
-        _ => Err(io::Error::other(format!("it is larger than {} MiB", BYTES_MAX >> 20))),
-    }
+    Ok(decode(&input::read_file(path)?))
 }

@@ -26,7 +26,7 @@ const MERGE: &str = "<<";
 /// # Errors
 /// The file is not valid YAML, or exceeds the size limits.
 pub(crate) fn parse_documents(file: &Arc<str>, text: &str) -> Result<Vec<Node>> {
-    let text = repair_indentation(text.strip_prefix('\u{feff}').unwrap_or(text));
+    let text = repair_indentation(text);
     let mut reader =
         YamlReader { parser: Parser::new_from_str(&text), file, anchors: BTreeMap::new(), size: TreeSize::default() };
     reader.read_documents().map_err(|error| {

@@ -1,10 +1,10 @@
 //! The dashboard's TLS certificate: loaded from files or self-signed.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
 use skep_api::Identity;
+use skep_common::input;
 
 /// A certificate with its key.
 #[derive(Debug)]
@@ -38,13 +38,14 @@ impl Certificate {
     /// # Errors
     /// The certificate or key file cannot be read.
     pub fn read(certificate_path: &Path, key_path: &Path) -> Result<Self, CertificateError> {
-        let read_file =
-            |path: &Path| fs::read(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source });
+        let read_file = |path: &Path| {
+            input::read_text_lossy(path).map_err(|source| CertificateError::Read { path: path.to_owned(), source })
+        };
         // Name both files, because an error about the certificate and key does not say which of them is wrong.
         let source_description = format!("{} with {}", certificate_path.display(), key_path.display()).into();
         let identity = Identity {
-            certificate: read_file(certificate_path)?,
-            key: read_file(key_path)?,
+            certificate: read_file(certificate_path)?.into_bytes(),
+            key: read_file(key_path)?.into_bytes(),
             origin: source_description,
         };
         Ok(Self { identity, fingerprint: None })

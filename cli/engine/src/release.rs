@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use skep_common::archive::{Archive, Kind, Options};
+use skep_common::input;
 use skep_image::Digest;
 use skep_worker::installation::BINARY_BYTES_MAX;
 pub use skep_worker::installation::{installed_binary, manifest, package_marker, prefix_of, previous_binary};
@@ -18,6 +19,7 @@ use crate::error::{Error, Result};
 
 const CHECKSUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.asc";
+const TARBALL_BYTES_MAX: usize = 1 << 30;
 
 /// The release tarballs of one skep version.
 #[derive(Debug, Clone)]
@@ -77,7 +79,7 @@ impl Release {
     /// The checksum file is missing, lacks a valid signature, lists no tarball, or lists tarballs of several versions.
     pub fn open_with_key(directory: &Path, key: Option<&ReleaseKey>) -> Result<Self> {
         let path = directory.join(CHECKSUMS);
-        let checksums = signature::read_small_file(&path).map_err(|error| {
+        let checksums = input::read_file(&path).map_err(|error| {
             Error::bad_argument(format!(
                 "cannot read {}: {error}. Name a directory with the tarballs of a release and their {CHECKSUMS}",
                 path.display()
@@ -86,9 +88,8 @@ impl Release {
         if let Some(key) = key {
             key.verify(&checksums, &directory.join(SIGNATURE))?;
         }
-        let checksums = String::from_utf8_lossy(&checksums);
-        let tarballs: Vec<Tarball> =
-            checksums.trim_start_matches('\u{feff}').lines().filter_map(Tarball::parse).collect();
+        let (checksums, _) = input::decode_lossy(&checksums);
+        let tarballs: Vec<Tarball> = checksums.lines().filter_map(Tarball::parse).collect();
         let Some(version) = tarballs.first().map(|tarball| tarball.version.clone()) else {
             return Err(Error::bad_argument(format!("{} lists no skep-VERSION-linux-ARCH.tar.gz", path.display())));
         };
@@ -127,7 +128,8 @@ impl Release {
             ))
         })?;
         let path = self.directory.join(&tarball.name);
-        let archive = fs::read(&path).map_err(Error::file("read", &path))?;
+        let archive = fs::File::open(&path).and_then(|file| input::read(file, TARBALL_BYTES_MAX));
+        let archive = archive.map_err(Error::file("read", &path))?;
         let actual_sha256 = Digest::of(&archive).hex();
         if actual_sha256 != tarball.sha256 {
             return Err(Error::bad_argument(format!(

@@ -1,9 +1,8 @@
 //! `skep secret …` and `skep config …`.
 
-use std::io::Read;
-
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::{Value, json};
+use skep_common::input;
 use skep_engine::blobs::{BlobKind, ListBlobs, NewVersion, UsedVersion};
 use skep_engine::docker;
 use skep_engine::docker::blob::{Blob, BlobSpec, Data};
@@ -81,15 +80,12 @@ fn build_blob_spec(name: String, labels: &[String], template_driver: Option<Stri
     BlobSpec { name: Some(name), labels: Some(env::key_values_to_map(labels)), templating, ..BlobSpec::default() }
 }
 
-/// Reads a file or stdin. Oversized input is cut off at a length that still fails the size check.
+/// Reads a file or stdin.
 fn read_payload(kind: BlobKind, file: &str) -> Result<Data> {
-    let limit = 2 * kind.bytes_max();
+    let limit = kind.bytes_max();
     let (data, source) = match file {
         "" => bail!("{kind} file is required: name a file, or - for standard input"),
-        "-" => {
-            let mut data = Vec::new();
-            (std::io::stdin().take(limit as u64).read_to_end(&mut data).map(|_| data), "STDIN")
-        }
+        "-" => (input::read(std::io::stdin(), limit), "STDIN"),
         path => (crate::remote::read_file(path, limit), path),
     };
     let data = data.with_context(|| format!("error reading from {source}"))?;

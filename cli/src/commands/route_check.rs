@@ -129,7 +129,7 @@ fn read_named(path: &str) -> Result<Entry, String> {
     if !remote::is_active() {
         return read_local(Path::new(path)).map_err(|error| error.to_string());
     }
-    let read_result = remote::read_file(path, FILE_BYTES_MAX + 1);
+    let read_result = remote::read_beginning(path, FILE_BYTES_MAX + 1);
     read_result.map(Entry::File).map_err(|error| format!("{error} (through --host, only files can be named)"))
 }
 
@@ -152,7 +152,7 @@ fn read_local(path: &Path) -> io::Result<Entry> {
         let names = fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect::<io::Result<_>>().map(Entry::Directory)
     } else if kind.is_file() {
-        remote::read_file(path, FILE_BYTES_MAX + 1).map(Entry::File)
+        remote::read_beginning(path, FILE_BYTES_MAX + 1).map(Entry::File)
     } else {
         Err(io::Error::other("it is not a regular file"))
     }

@@ -1,17 +1,16 @@
 //! /etc/skep/skep.env, which systemd reads for the units, and skep for root's commands. See `EnvironmentFile=` in systemd.exec(5).
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::str::Chars;
 
 use anyhow::{Context, Result, ensure};
+use skep_common::input::{NotText, read_text_lossy};
 use skep_runtime::Roots;
 
 pub(crate) const FILE: &str = "/etc/skep/skep.env";
-const SIZE_MAX: usize = 1 << 20;
 const ROOT: &str = "SKEP_ROOT";
 const RUN_ROOT: &str = "SKEP_RUN_ROOT";
 
@@ -59,21 +58,22 @@ pub(crate) fn is_host_root() -> bool {
 }
 
 fn load() -> Result<BTreeMap<String, String>> {
-    let mut bytes = Vec::new();
-    if is_host_root() {
-        match File::open(FILE).and_then(|file| file.take(SIZE_MAX as u64 + 1).read_to_end(&mut bytes)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            read_result => _ = read_result.with_context(|| format!("cannot read {FILE}"))?,
-        }
+    if !is_host_root() {
+        return Ok(BTreeMap::new());
     }
-    ensure!(bytes.len() <= SIZE_MAX && !bytes.contains(&0), "{FILE} must be UTF-8 text of at most 1 MiB");
-    Ok(parse(&String::from_utf8_lossy(&bytes)))
+    let text = match read_text_lossy(FILE) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        read_result => read_result.with_context(|| format!("cannot read {FILE}"))?,
+    };
+    // No variable can hold a NUL.
+    ensure!(!text.contains('\0'), "cannot read {FILE}: {NotText}");
+    Ok(parse(&text))
 }
 
 /// Parses an environment file. The last assignment to a name wins, and lines without `=` are ignored.
 fn parse(text: &str) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
-    let mut input = text.trim_start_matches('\u{feff}').chars().peekable();
+    let mut input = text.chars().peekable();
     while let Some(first_char) = input.find(|c| !c.is_ascii_whitespace()) {
         if matches!(first_char, '#' | ';') {
             input.find(is_newline);
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn skep_env_file_values_are_parsed_like_systemd() {
         for (text, value) in [
-            ("\u{feff}A=/data\r\n", "/data"),
+            ("A=/data\r\n", "/data"),
             ("A=1\n  A = two words \t\n#A=3\n;A=4\nA\nexport A=5", "two words"),
             ("A=/data # no comment", "/data # no comment"),
             ("A='a \\ $b\n' \"c\" d\"e\"", "a \\ $b\ncd\"e\""),

@@ -34,16 +34,15 @@ pub(crate) fn read_process_variable(name: &str) -> Option<String> {
 
 /// The lines of an `--env-file` or `--label-file`, without comments.
 pub(crate) fn read_env_file(path: &str) -> Result<Vec<String>, String> {
-    let text = crate::remote::read_to_string(path).map_err(|failure| match failure.kind() {
+    let text = crate::remote::read_text(path).map_err(|failure| match failure.kind() {
         std::io::ErrorKind::NotFound => format!("open {path}: no such file or directory"),
-        std::io::ErrorKind::InvalidData => format!("invalid env file ({path}): it is not UTF-8 text"),
+        std::io::ErrorKind::InvalidData => format!("invalid env file ({path}): {failure}"),
         _ => format!("open {path}: {failure}"),
     })?;
     parse_env_file_lines(path, &text)
 }
 
 fn parse_env_file_lines(path: &str, text: &str) -> Result<Vec<String>, String> {
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if !text.contains('\n') && text.trim_end().contains('\r') {
         return Err(format!("invalid env file ({path}): it has CR line endings: save it with LF or CRLF"));
     }

@@ -2,6 +2,7 @@
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use skep_common::input;
 use skep_engine::docker::swarm::ExternalCa;
 
 use super::csv;
@@ -35,8 +36,8 @@ fn read_pem_certificate(path: &str) -> Result<String, String> {
     if crate::remote::is_active() {
         return Err("--external-ca is not available through --host or SKEP_HOST".to_owned());
     }
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("unable to read CA cert for external CA: {path}: {error}"))?;
+    let text =
+        input::read_text(path).map_err(|error| format!("unable to read CA cert for external CA: {path}: {error}"))?;
     match CertificateDer::from_pem_slice(text.as_bytes()) {
         Ok(_) => Ok(text),
         Err(_) => Err("CA cert for external CA must be in PEM format".to_owned()),

@@ -18,8 +18,8 @@ use skep_client::{HOST_VARIABLE, Invocation};
 
 pub(crate) use command::run_client_command;
 pub(crate) use requests::{
-    accept, find_credentials, is_active, listen, load_stack_project, open_image_stream, read_file, read_to_string,
-    read_variable, set_raw_terminal, uses_client_credentials, write_private_file,
+    accept, find_credentials, is_active, listen, load_stack_project, open_image_stream, read_beginning, read_file,
+    read_text, read_variable, set_raw_terminal, uses_client_credentials, write_private_file,
 };
 pub(crate) use server::serve;
 

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Result, ensure};
 use serde::de::DeserializeOwned;
 use skep_client::message::{self, Login, Request, StackFiles};
+use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_compose::{Bundle, Loaded, Project};
 use skep_image::Credentials;
 
@@ -45,20 +46,25 @@ pub(super) fn call<T: DeserializeOwned>(request: &Request) -> io::Result<T> {
     Ok(exchange(request, &[])?.0)
 }
 
-/// Reads at most `limit` bytes of a file that the user has named, with or without `--host`.
+/// Reads a file that the user has named, with or without `--host`, and refuses one of more than `limit` bytes.
 pub(crate) fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
+    let bytes = read_beginning(path, limit + 1)?;
+    input::check_size(&bytes, limit)?;
+    Ok(bytes)
+}
+
+/// Reads the first `limit` bytes of such a file.
+pub(crate) fn read_beginning(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
     if is_active() {
         let (size, stream) = exchange(&Request::ReadFile { path: path.as_ref().display().to_string(), limit }, &[])?;
         return message::receive_bytes(stream, size);
     }
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(limit as u64).read_to_end(&mut bytes)?;
-    Ok(bytes)
+    input::read(std::fs::File::open(path)?.take(limit as u64), limit)
 }
 
 /// Reads a text file that the user has named, with or without `--host`.
-pub(crate) fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    io::read_to_string(read_file(path, usize::MAX)?.as_slice())
+pub(crate) fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+    Ok(input::decode(&read_file(path, FILE_BYTES_MAX)?)?.into_owned())
 }
 
 /// Reads one of the user's environment variables, from the client under `--host` and locally otherwise.

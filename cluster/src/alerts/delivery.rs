@@ -46,8 +46,8 @@ pub(crate) fn send(
 ) -> BoxFuture<'static, Outcome> {
     let secret = view.blobs().get(target.secret_id.as_str()).ok_or_else(|| "the URL's secret is gone".to_owned());
     let request = secret.and_then(|secret| url::read(secret, target.format())).map(|url| match is_heartbeat(target) {
-        true => format::heartbeat(url),
-        false => format::request(target.format(), url, &Settings::of(view).swarm_name, message),
+        true => format::heartbeat(&url),
+        false => format::request(target.format(), &url, &Settings::of(view).swarm_name, message),
     });
     let url_version = url::version(view, target);
     let response = async move {

@@ -2,6 +2,7 @@
 
 use hyper::Uri;
 use itertools::Itertools;
+use skep_common::input;
 
 use crate::api::{AlertFormat, AlertTarget};
 use crate::error::Error;
@@ -11,33 +12,34 @@ use crate::store::View;
 const URL_BYTES_MAX: usize = 4096;
 
 /// Returns an alert target's URL from the current version of the secret that holds it.
-pub(crate) fn read(secret: &Blob, format: AlertFormat) -> Result<&str, String> {
+pub(crate) fn read(secret: &Blob, format: AlertFormat) -> Result<String, String> {
     let url = match secret.template_driver.is_empty() {
         true => parse(secret.version(secret.version).map_or(&[][..], |version| &version.data), format),
-        false => Err("is a template, which only a task can expand: use a plain secret"),
+        false => Err("is a template, which only a task can expand: use a plain secret".into()),
     };
     url.map_err(|reason| format!("secret {} {reason}", secret.name()))
 }
 
-fn parse(data: &[u8], format: AlertFormat) -> Result<&str, &'static str> {
+fn parse(data: &[u8], format: AlertFormat) -> Result<String, String> {
     const INVALID: &str = "is not a URL: store one line of the form https://HOST[:PORT]/PATH";
     if data.len() > URL_BYTES_MAX {
-        return Err("has more than 4096 bytes: store only the URL");
+        return Err("has more than 4096 bytes: store only the URL".into());
     }
-    let text = std::str::from_utf8(data).map_err(|_| "is not UTF-8: convert it")?.trim_start_matches('\u{feff}').trim();
+    let text = input::decode(data).map_err(|error| format!("cannot be read: {error}"))?;
+    let text = text.trim();
     if !text.is_ascii() || text.contains('#') {
-        return Err("contains # or a character that is not ASCII: percent-encode it");
+        return Err("contains # or a character that is not ASCII: percent-encode it".into());
     }
     let uri: Uri = text.parse().map_err(|_| INVALID)?;
     let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or(INVALID)?;
     let has_valid_port = authority.port_u16().is_some() || authority.as_str().ends_with(authority.host());
     if !matches!(uri.scheme_str(), Some("http" | "https")) || !has_valid_port {
-        return Err(INVALID);
+        return Err(INVALID.into());
     }
     if format == AlertFormat::Ntfy && uri.path().ends_with('/') {
-        return Err("does not end in an ntfy topic: use https://HOST/TOPIC");
+        return Err("does not end in an ntfy topic: use https://HOST/TOPIC".into());
     }
-    Ok(text)
+    Ok(text.to_owned())
 }
 
 /// The current version of the secret that holds the alert target's URL.
@@ -74,7 +76,7 @@ mod tests {
     fn alert_target_secret_must_hold_single_http_url() {
         for url in ["https://a.test/b?c=d", "http://user:pass@[::1]:8080/b", "http://[::1]", "https://:token@a.test/b"]
         {
-            assert_eq!(parse(format!("\u{feff}{url}\r\n").as_bytes(), AlertFormat::Json), Ok(url));
+            assert_eq!(parse(format!("\u{feff}{url}\r\n").as_bytes(), AlertFormat::Json), Ok(url.to_owned()));
         }
         let long = format!("http://a/{}", "b".repeat(URL_BYTES_MAX));
         for url in [

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use skep_common::input;
 
 use crate::executor::AccountBinding;
 use crate::routes::secrets::{find_any_secret, secret_data};
@@ -11,9 +12,9 @@ const FORMAT: &str = "write the two lines kid=KEY_ID and hmac=HMAC_KEY";
 
 /// Parses an external account binding from a secret. The error never quotes the secret.
 pub(crate) fn parse_binding(secret: &[u8]) -> Result<AccountBinding, String> {
-    let text = std::str::from_utf8(secret).map_err(|_| "it is not UTF-8: convert it")?;
+    let text = input::decode(secret).map_err(|error| error.to_string())?;
     let (mut key_id, mut hmac) = (None, None);
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+    for (number, line) in (1..).zip(text.lines().map(str::trim)) {
         let (field, value) = match line.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
             _ if line.is_empty() || line.starts_with('#') => continue,
             Some(("kid", value)) => (&mut key_id, value),

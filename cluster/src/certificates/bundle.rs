@@ -9,6 +9,7 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skep_common::input;
 use skep_routes::Redacted;
 use skep_routes::config::Certificate;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -114,11 +115,10 @@ pub(crate) fn parse_bundle(pem: &[u8], host: &str) -> Result<Bundle, String> {
     })
 }
 
-/// Removes what editors and `cat` leave: byte order marks, carriage returns, indentation, and blocks joined on one line.
+/// Removes what editors and `cat` leave: carriage returns, indentation, and whatever stands before a block on its first line.
 fn normalize(pem: &[u8]) -> Result<String, &'static str> {
-    let text = String::from_utf8_lossy(pem).replace('\u{feff}', "").replace("-----BEGIN ", "\n-----BEGIN ");
+    let text = input::decode_lossy(pem).0.replace("-----BEGIN ", "\n-----BEGIN ");
     match pem {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err("the file is in UTF-16: save it as UTF-8"),
         [0x30, 0x80..=0x84, ..] => Err(
             "the file is in DER or PKCS #12, not PEM: convert it with \"openssl x509 -inform der\" or \"openssl pkcs12 -nodes\"",
         ),

@@ -31,7 +31,7 @@ pub(super) async fn restore_swarm_from_backup(
 ) -> Result<SetupOutcome, NodeError> {
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let path = std::path::Path::new(&backup_source.path);
-    let file = std::fs::read(path).map_err(file_error("read", path))?;
+    let file = crate::backup::read_snapshot_file(path).map_err(file_error("read", path))?;
     let restore_error =
         |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", backup_source.path));
     let mut view = crate::backup::decrypt_snapshot(&file, &backup_source.key).map_err(restore_error)?;

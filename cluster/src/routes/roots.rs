@@ -5,20 +5,21 @@ use base64::engine::general_purpose::STANDARD;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_common::input;
 
 use super::secrets::secret_data;
 use crate::model::Blob;
 
 /// The secret's certificates in PEM. Nothing else in it, such as a key, reaches the proxies.
 pub(crate) fn roots_from_secret(secret: &Blob) -> Result<String, String> {
-    certificates(secret_data(secret)?).ok_or_else(|| {
-        format!("secret {} is not a valid CA: it needs X.509 certificates in PEM, encoded as UTF-8", secret.name())
-    })
+    certificates(secret_data(secret)?)
+        .ok_or_else(|| format!("secret {} is not a valid CA: it needs X.509 certificates in PEM", secret.name()))
 }
 
 fn certificates(data: &[u8]) -> Option<String> {
+    let (text, _) = input::decode_lossy(data);
     let mut pem = String::new();
-    for certificate in CertificateDer::pem_slice_iter(data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data)) {
+    for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
         let certificate = certificate.ok()?;
         pem.extend(["-----BEGIN CERTIFICATE-----\n", &STANDARD.encode(&certificate), "\n-----END CERTIFICATE-----\n"]);
         RootCertStore::empty().add(certificate).ok()?;

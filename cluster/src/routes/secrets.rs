@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_common::input;
 use skep_routes::htpasswd::Users;
 use skep_routes::{Middleware, Redacted, Route, Tls};
 
@@ -64,6 +65,6 @@ pub(crate) fn secret_data(secret: &Blob) -> Result<&[u8], String> {
 pub(crate) fn users_from_secret(secret: &Blob) -> Result<Redacted, String> {
     let data = secret_data(secret)?;
     Users::parse(data).map_err(|error| format!("secret {}: {error}", secret.name()))?;
-    let text = std::str::from_utf8(data).map_err(|_| format!("secret {} is not UTF-8: convert it", secret.name()))?;
-    Ok(Redacted(text.to_owned()))
+    let text = input::decode(data).map_err(|error| format!("secret {}: {error}", secret.name()))?;
+    Ok(Redacted(text.into_owned()))
 }

@@ -2,6 +2,7 @@
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_common::input;
 
 use crate::model::{AcmeChallenge, NODE_PORT, ProxySpec, constraints};
 
@@ -33,7 +34,7 @@ pub(crate) fn check_proxy_spec(spec: &ProxySpec) -> Result<(), String> {
         return Err(format!("invalid --acme-directory {directory:?}: give the https:// URL of the server's directory"));
     }
     if !spec.acme_ca_pem.is_empty() && !has_only_root_certificates(&spec.acme_ca_pem) {
-        return Err("invalid --acme-ca: give certificates in PEM, without a private key or byte order mark".to_owned());
+        return Err("invalid --acme-ca: give certificates in PEM, without a private key".to_owned());
     }
     AcmeChallenge::try_from(spec.acme_challenge)
         .map(drop)
@@ -54,10 +55,11 @@ fn is_https_url(text: &str) -> bool {
 
 /// Whether the PEM contains only root certificates. A private key is rejected, because the swarm's settings are not secret.
 fn has_only_root_certificates(pem: &str) -> bool {
+    let (pem, _) = input::decode_lossy(pem.as_bytes());
     let mut roots = rustls::RootCertStore::empty();
     let all_certs_valid =
         CertificateDer::pem_slice_iter(pem.as_bytes()).all(|der| der.is_ok_and(|der| roots.add(der).is_ok()));
-    all_certs_valid && !roots.is_empty() && !pem.contains("PRIVATE KEY") && !pem.starts_with('\u{feff}')
+    all_certs_valid && !roots.is_empty() && !pem.contains("PRIVATE KEY")
 }
 
 #[cfg(test)]

@@ -49,7 +49,6 @@ impl Dockerfile {
     /// # Errors
     /// Docker's message for an unknown instruction.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let text = text.trim_start_matches('\u{feff}');
         let mut dockerfile = Self::default();
         for (name, value) in text.lines().map_while(|line| line.trim().strip_prefix('#')?.split_once('=')) {
             match name.trim().to_ascii_lowercase().as_str() {
@@ -209,7 +208,7 @@ mod tests {
         let error = Dockerfile::parse("FROM a\n\nCOPYY a b\n").unwrap_err();
         assert_eq!(error, "dockerfile parse error on line 3: unknown instruction: COPYY");
         for (text, arguments, heredocs) in [
-            ("\u{feff}from a\r\nRUN a \\ \r\n# comment\n\n  b\n", "a   b", ""),
+            ("from a\r\nRUN a \\ \r\n# comment\n\n  b\n", "a   b", ""),
             ("FROM a\nRUN --x <<-'A' 3<<B\n\t# a\n\tA\nB\n", "<<-'A' 3<<B", "\n\t# a\n\tA\nB"),
             ("FROM a\nRUN echo $((1 << 2))\n", "echo $((1 << 2))", ""),
             ("# escape=`\nFROM a\nRUN a `\n b\\\n", "a  b\\", ""),

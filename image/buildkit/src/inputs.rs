@@ -1,11 +1,11 @@
 //! Locates the build context and the Dockerfile, and produces the frontend attributes that point BuildKit at them.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use skep_common::compression::{Compression, is_plain_tar, read_prefix};
+use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_image::Digest;
 
 use super::directory::Directory;
@@ -91,9 +91,9 @@ impl BuildInputs {
         Ok(())
     }
 
-    fn read_dockerfile_from(&mut self, mut input: impl Read) -> Result<()> {
-        let mut text = Vec::new();
-        input.read_to_end(&mut text).map_err(Error::Pipe)?;
+    fn read_dockerfile_from(&mut self, source: impl Read) -> Result<()> {
+        let text = input::read(source, FILE_BYTES_MAX)
+            .map_err(|error| Error::bad_argument(format!("cannot read the Dockerfile: {error}")))?;
         let files = BTreeMap::from([("Dockerfile".to_owned(), text)]);
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(files));
         // `dockerfilekey` is needed even when the build context is remote.
@@ -107,13 +107,15 @@ impl BuildInputs {
         let dockerfile_path = dockerfile_path
             .ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}: correct --file")))?;
         let name = dockerfile_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut contents_by_name =
-            BTreeMap::from([(name.clone(), fs::read(dockerfile_path).map_err(Error::file("read", dockerfile_path))?)]);
+        let mut contents_by_name = BTreeMap::from([(
+            name.clone(),
+            input::read_file(dockerfile_path).map_err(Error::file("read", dockerfile_path))?,
+        )]);
         // Send only the Dockerfile and its ignore file, not the rest of their directory.
         let ignore_file = format!("{name}.dockerignore");
         let path = dockerfile_path.with_file_name(&ignore_file);
         if path.is_file() {
-            contents_by_name.insert(ignore_file, fs::read(&path).map_err(Error::file("read", &path))?);
+            contents_by_name.insert(ignore_file, input::read_file(&path).map_err(Error::file("read", &path))?);
         }
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Made(contents_by_name));
         self.add_frontend_attribute("filename", name);
@@ -158,6 +160,8 @@ fn is_remote_context(location: &str) -> bool {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::super::directory::FileFilter;
     use super::*;
 

@@ -1,11 +1,11 @@
 //! A build request, for BuildKit or buildah.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_base::error::Result;
+use skep_common::input;
 use skep_image::{CredentialFiles, Reference};
 
 use crate::dockerfile::Dockerfile;
@@ -73,6 +73,6 @@ impl BuildImage {
             candidate_paths.extend(["Dockerfile", "Containerfile"].map(|name| context.join(name)));
         }
         // Skip pipes: they can be read only once, and the build must read them.
-        candidate_paths.iter().filter(|path| path.is_file()).find_map(|path| fs::read_to_string(path).ok())
+        candidate_paths.iter().filter(|path| path.is_file()).find_map(|path| input::read_text_lossy(path).ok())
     }
 }

@@ -1,10 +1,10 @@
 //! Connects to a BuildKit daemon, with addresses and TLS certificates in `buildctl`'s format.
 
-use std::fs;
 use std::io::ErrorKind as IoErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_common::input;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE};
@@ -83,7 +83,7 @@ impl BuildKit {
 /// Reads the first of these files that exists.
 fn read_first_existing_file(directory: &Path, names: [&str; 2]) -> Result<Option<Vec<u8>>> {
     for path in names.map(|name| directory.join(name)) {
-        match fs::read(&path) {
+        match input::read_file(&path) {
             Ok(content) => return Ok(Some(content)),
             Err(error) if error.kind() == IoErrorKind::NotFound => {}
             Err(error) => return Err(Error::file("read", &path)(error)),

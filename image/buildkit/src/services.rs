@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -22,6 +21,7 @@ use bollard_buildkit_proto::moby::upload::v1::BytesMessage;
 use bollard_buildkit_proto::moby::upload::v1::upload_server::Upload;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use skep_common::input;
 use skep_image::CredentialFiles;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -107,7 +107,8 @@ impl Secrets for SecretService {
         let data = match self.0.get(&secret_id).cloned() {
             Some(BuildSecret::Value(value)) => value,
             Some(BuildSecret::File(path)) => {
-                let read_result = run_blocking(move || fs::read(&path).map_err(Error::file("read", &path))).await;
+                let read_result =
+                    run_blocking(move || input::read_file(&path).map_err(Error::file("read", &path))).await;
                 read_result.map_err(|error| to_grpc_status(&error))?
             }
             None => {
@@ -165,6 +166,8 @@ impl Health for HealthService {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]

@@ -6,13 +6,13 @@
 //! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde_json::json;
 use skep_common::error::chain_of;
+use skep_common::input;
 
 use super::AuthError;
 use super::helper::CredentialHelper;
@@ -187,18 +187,18 @@ fn unqueried_credential_helpers<'a>(
 
 /// Parses a credentials file, if it exists.
 pub(super) fn read_auth_file(path: &Path) -> Result<Option<AuthFile>, AuthError> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
+    let text = match input::read_text(path) {
+        Ok(text) => text,
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok(None);
         }
         Err(source) => return Err(AuthError::Read { path: path.into(), source }),
     };
-    if bytes.trim_ascii().is_empty() {
+    if text.trim_ascii().is_empty() {
         return Ok(None);
     }
     let malformed_error = |source| AuthError::Malformed { path: path.into(), source };
-    serde_json::from_slice(&bytes).map(Some).map_err(malformed_error)
+    serde_json::from_str(&text).map(Some).map_err(malformed_error)
 }
 
 /// An entry's name without scheme and API version: `https://host/v1/` is `host`.
@@ -289,6 +289,8 @@ impl AuthEntry {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn files(texts: &[&str]) -> (tempfile::TempDir, CredentialFiles) {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use skep_common::blocking::run_blocking_or_unwind;
 use skep_common::files::{Durability, FileLock, replace};
+use skep_common::input;
 
 use super::files::{self, docker_server_key, normalize_registry_key, registry_host, url_key_registry};
 use super::{AuthError, CredentialFiles};
@@ -202,11 +203,9 @@ fn edit_config_file(path: &Path, edit: impl FnOnce(&mut Map<String, Value>) -> b
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(write_error)?;
     }
     let _lock = FileLock::directory(directory).map_err(|error| write_error(error.source))?;
-    let mut config = match fs::read(&target) {
-        Ok(bytes) if bytes.trim_ascii().is_empty() => Map::new(),
-        Ok(bytes) => {
-            serde_json::from_slice(&bytes).map_err(|source| AuthError::Malformed { path: path.into(), source })?
-        }
+    let mut config = match input::read_text(&target) {
+        Ok(text) if text.trim_ascii().is_empty() => Map::new(),
+        Ok(text) => serde_json::from_str(&text).map_err(|source| AuthError::Malformed { path: path.into(), source })?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Map::new(),
         Err(source) => return Err(AuthError::Read { path: path.into(), source }),
     };

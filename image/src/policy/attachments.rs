@@ -4,11 +4,11 @@
 //! Only `use-sigstore-attachments` is used. A `lookaside` holds GPG signatures, which are not verified.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use skep_common::files::files_with_extension;
+use skep_common::input;
 
 use super::{PolicyError, policy_scopes_for_image};
 
@@ -50,7 +50,7 @@ impl AttachmentConfig {
 fn read_registries_d(directory: &Path) -> Result<BTreeMap<String, bool>, PolicyError> {
     let mut by_scope = BTreeMap::new();
     for path in files_with_extension(directory, "yaml") {
-        let text = fs::read_to_string(&path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
+        let text = input::read_text(&path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
         let malformed_error = |error: yaml_serde::Error| PolicyError::Attachments { path, reason: error.to_string() };
         let file: WireFile = yaml_serde::from_str(&text).map_err(malformed_error)?;
         let sections = file.docker.into_iter().flatten().chain([(String::new(), file.default_docker)]);

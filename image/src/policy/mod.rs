@@ -23,13 +23,13 @@ pub use error::PolicyError;
 pub(crate) use attachments::AttachmentConfig;
 pub(crate) use signature::{Demands, Signature};
 
-use std::fs;
 use std::io;
 use std::path::PathBuf;
 
 use crate::environment::Environment;
 use crate::reference::Reference;
 use requirement::Policy;
+use skep_common::input;
 
 const SYSTEM_DIRECTORIES: [&str; 2] = ["/etc/containers", "/usr/share/containers"];
 
@@ -71,12 +71,12 @@ impl PolicyFiles {
 
     fn read_policy(&self) -> Result<Option<(PathBuf, Vec<u8>)>, PolicyError> {
         if let Some(path) = &self.policy {
-            let text = fs::read(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
-            return Ok(Some((path.clone(), text)));
+            let text = input::read_text(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
+            return Ok(Some((path.clone(), text.into_bytes())));
         }
         for path in self.directories.iter().map(|directory| directory.join("policy.json")) {
-            match fs::read(&path) {
-                Ok(text) => return Ok(Some((path, text))),
+            match input::read_text(&path) {
+                Ok(text) => return Ok(Some((path, text.into_bytes()))),
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {}
                 Err(source) => return Err(PolicyError::Read { path, source }),
             }

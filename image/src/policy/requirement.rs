@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use skep_common::input;
 
 use super::identity::SignedIdentity;
 use super::key::PublicKey;
@@ -132,8 +132,9 @@ impl SigstoreRequirement {
         };
         let mut keys = self.keys.iter().map(|pem| parse_key(policy_path, pem)).collect::<Result<Vec<_>, _>>()?;
         for path in &self.key_files {
-            let pem = fs::read(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
-            keys.push(parse_key(path, &pem)?);
+            let pem =
+                input::read_text_lossy(path).map_err(|source| PolicyError::Read { path: path.clone(), source })?;
+            keys.push(parse_key(path, pem.as_bytes())?);
         }
         Ok(keys)
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_common::duration::parse_nanoseconds;
 
 use crate::cloudflare::Cloudflare;
-use crate::fields::Fields;
+use crate::fields::{self, Fields};
 use crate::hook::Hook;
 use crate::resolver::FollowCname;
 use crate::rfc2136::Rfc2136;
@@ -47,7 +47,8 @@ pub(crate) enum Check {
 impl Solver {
     /// Parses a DNS provider's settings and credentials from a secret, without using the network.
     pub fn parse(secret: &[u8]) -> Result<Self> {
-        let mut fields = Fields::parse(secret)?;
+        let text = fields::decode(secret)?;
+        let mut fields = Fields::parse(&text)?;
         let provider_names = "cloudflare, rfc2136 or http";
         let provider = match fields.required("provider", provider_names, Some)? {
             "cloudflare" => Provider::Cloudflare(Cloudflare::parse(&mut fields)?),

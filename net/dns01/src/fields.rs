@@ -1,10 +1,19 @@
 //! The `key=value` lines of a secret. Any part of it may be a credential, so errors quote only keys that this crate knows.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+
+use skep_common::input::{self, NotText};
 
 use crate::{Error, Result};
 
 const SECRET_BYTES_MAX: usize = 16 << 10;
+
+/// The text of a secret. No credential contains a NUL.
+pub(crate) fn decode(secret: &[u8]) -> Result<Cow<'_, str>> {
+    input::check_size(secret, SECRET_BYTES_MAX).map_err(|error| Error::new(error.to_string()))?;
+    input::decode(secret).ok().filter(|text| !text.contains('\0')).ok_or_else(|| Error::new(NotText.to_string()))
+}
 
 pub(crate) struct Fields<'a> {
     /// The `key=value` settings that the DNS provider's parser has not consumed yet, each with its line number. Any that remain at the end
@@ -14,14 +23,9 @@ pub(crate) struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    pub(crate) fn parse(secret: &'a [u8]) -> Result<Self> {
-        if secret.len() > SECRET_BYTES_MAX {
-            return Err(Error::new(format!("it is larger than {} KiB", SECRET_BYTES_MAX >> 10)));
-        }
-        let text = str::from_utf8(secret).ok().filter(|text| !text.contains('\0'));
-        let text = text.ok_or_else(|| Error::new("it is in UTF-16, Latin-1 or another encoding: save it as UTF-8"))?;
+    pub(crate) fn parse(text: &'a str) -> Result<Self> {
         let mut unread_fields = BTreeMap::new();
-        for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim)) {
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }

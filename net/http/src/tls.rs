@@ -19,6 +19,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use skep_common::files::files_with_extension;
+use skep_common::input;
 use skep_common::tls::AnyServer;
 
 use crate::settings::ClientSettings;
@@ -236,7 +237,8 @@ fn build_client_config(
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
-    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| format!("{}: {error}", key.display()))?;
+    let private_key = PrivateKeyDer::from_pem_slice(read_pem(key)?.as_bytes())
+        .map_err(|error| format!("{}: {error}", key.display()))?;
     let signing_key =
         ring::sign::any_supported_type(&private_key).map_err(|error| format!("{}: {error}", key.display()))?;
     let identity = CertifiedKey::new(read_certificates(certificate)?, signing_key);
@@ -249,8 +251,12 @@ fn build_client_config(
     }
 }
 
+fn read_pem(path: &Path) -> Result<String, String> {
+    input::read_text_lossy(path).map_err(|error| format!("{}: {error}", path.display()))
+}
+
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let certificates: Result<_, _> = CertificateDer::pem_slice_iter(read_pem(path)?.as_bytes()).collect();
     certificates.map_err(|error| format!("{}: {error}", path.display()))
 }
 

@@ -5,6 +5,7 @@ use std::hint::black_box;
 
 use base64::Engine;
 use md5::{Digest, Md5};
+use skep_common::input::{self, NotText};
 use subtle::ConstantTimeEq;
 
 use crate::error::{Result, bail, error};
@@ -34,21 +35,20 @@ impl Users {
     /// # Errors
     /// A line is invalid, or there is no user. The message never quotes the text.
     pub fn parse(htpasswd_contents: &[u8]) -> Result<Self> {
-        if htpasswd_contents.contains(&0) {
-            bail!("the htpasswd data is UTF-16 or binary: save it as UTF-8");
-        }
-        let htpasswd_contents = htpasswd_contents.strip_prefix("\u{feff}".as_bytes()).unwrap_or(htpasswd_contents);
+        let text = input::decode(htpasswd_contents).ok().filter(|text| !text.contains('\0'));
+        let text = text.ok_or_else(|| error!("cannot read the htpasswd data: {NotText}"))?;
         let mut hashes = HashMap::new();
-        for (line, number) in htpasswd_contents.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).zip(1usize..) {
-            if line.is_empty() || line.starts_with(b"#") {
+        for (line, number) in text.lines().map(str::trim_ascii).zip(1usize..) {
+            if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let mut fields = line.split(|byte| *byte == b':');
-            let user = fields.next().filter(|user| !user.is_empty() && !user.iter().any(u8::is_ascii_control));
+            let mut fields = line.split(':');
+            let user =
+                fields.next().filter(|user| !user.is_empty() && !user.bytes().any(|byte| byte.is_ascii_control()));
             let (Some(user), Some(hash)) = (user, fields.next()) else {
                 bail!("htpasswd line {number} is not USER:HASH: create it with `htpasswd -nB USER`");
             };
-            let Some(hash) = str::from_utf8(hash).ok().and_then(Hash::parse) else {
+            let Some(hash) = Hash::parse(hash) else {
                 bail!(
                     "htpasswd line {number} has no valid bcrypt, apr1 or SHA-1 hash: create it with `htpasswd -nB USER`, \
                      and double each $ only in the labels of a stack file, not in a secret"
@@ -59,7 +59,7 @@ impl Users {
                     "htpasswd line {number} has a bcrypt cost above {BCRYPT_COST_MAX}: create it with `htpasswd -nB -C 10 USER`"
                 );
             }
-            if hashes.insert(user.to_vec(), hash).is_some() {
+            if hashes.insert(user.as_bytes().to_vec(), hash).is_some() {
                 bail!("htpasswd line {number} repeats a user: remove one of the two lines");
             }
         }

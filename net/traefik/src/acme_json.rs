@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use skep_common::input;
 
 /// The maximum size of an `acme.json` file.
 pub const FILE_BYTES_MAX: usize = 32 << 20;
@@ -20,11 +21,9 @@ pub struct StoredCertificate {
 
 /// Parses the certificates of all resolvers in Traefik's `acme.json`. The error says why the file has none that can be read.
 pub fn parse(file: &[u8]) -> Result<Vec<StoredCertificate>, String> {
-    if file.len() > FILE_BYTES_MAX {
-        return Err(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20));
-    }
-    let text = str::from_utf8(file).map_err(|_| "it is in UTF-16, Latin-1 or another encoding: save it as UTF-8")?;
-    let root: Value = serde_json::from_str(text.trim_start_matches('\u{feff}'))
+    input::check_size(file, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
+    let text = input::decode(file).map_err(|error| error.to_string())?;
+    let root: Value = serde_json::from_str(&text)
         .map_err(|error| format!("it is not valid JSON ({error}): copy Traefik's acme.json again"))?;
     // Traefik 1 has one certificate store, and later versions have one for each certificate resolver.
     let resolvers = root.as_object().into_iter().flat_map(|root| root.values());
@@ -97,7 +96,8 @@ mod tests {
         let many = json!({"Certificates": vec![json!({"domain": {"main": "a"}}); HOSTS_MAX + 1]}).to_string();
         for (file, expected) in [
             (&b""[..], "not valid JSON"),
-            (b"\xff\xfe{\0", "save it as UTF-8"),
+            (b"\xff\xfe[\0]\0", "no certificates"),
+            (b"{\"\xe9\": 1}", "save it as UTF-8"),
             (b"[1]", "no certificates"),
             (br#"{"Certificates": [1]}"#, "certificate 1 has no domain"),
             (many.as_bytes(), "over 5000 names"),

@@ -55,7 +55,7 @@ pub(crate) fn read(
 }
 
 fn parse(path: &str, bytes: &[u8], environment: &[String]) -> Result<Options, String> {
-    flat::parse(path, &crate::template::render(flat::decode(bytes)?, environment)?)
+    flat::parse(path, &crate::template::render(&flat::decode(bytes)?, environment)?)
 }
 
 #[derive(Default)]

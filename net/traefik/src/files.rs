@@ -63,7 +63,7 @@ pub(crate) const MISSING: &str = "it does not exist, or is only in Traefik's ima
 /// The text of a path that must be a file.
 pub(crate) fn read_text(reader: Reader<'_>, path: &str) -> Result<String, String> {
     match reader(path)? {
-        Entry::File(bytes) => crate::flat::decode(&bytes).map(str::to_owned),
+        Entry::File(bytes) => crate::flat::decode(&bytes),
         Entry::Directory(_) => Err("it is a directory".to_owned()),
         Entry::Missing => Err(MISSING.to_owned()),
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_common::input;
 use yaml_serde::Value;
 
 /// Traefik options by their dotted key, which is in lower case.
@@ -10,13 +11,10 @@ pub type Options = BTreeMap<String, String>;
 /// The size limit for a configuration file, and for its keys and values once YAML aliases are expanded.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// The text of a file, without a byte order mark.
-pub(crate) fn decode(bytes: &[u8]) -> Result<&str, String> {
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err("it is larger than 1 MiB: remove what is unused".to_owned());
-    }
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is not in UTF-8: convert it with iconv")?;
-    Ok(text.trim_start_matches('\u{feff}'))
+/// The text of a configuration file.
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
+    input::check_size(bytes, FILE_BYTES_MAX).map_err(|error| format!("{error}: remove what is unused"))?;
+    Ok(input::decode(bytes).map_err(|error| error.to_string())?.into_owned())
 }
 
 pub(crate) fn extension(path: &str) -> String {

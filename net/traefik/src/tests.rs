@@ -114,7 +114,7 @@ fn traefik_check_reports_unreadable_configuration_by_name() {
         (mounted("/d/more", Mount::Unreadable("a volume".into())), "/d/more: a volume"),
         (mounted("/d", Mount::Host("/elsewhere".into())), "/elsewhere, which is not on this machine"),
         (mounted("/d", Mount::Host("/loop".into())), "more than 1000"),
-        (mounted("/d/a.yml", Mount::Content(b"# \xe9".into())), "/d/a.yml: it is not in UTF-8"),
+        (mounted("/d/a.yml", Mount::Content(b"# \xe9".into())), "/d/a.yml: it is not UTF-8 text"),
         (file(&" ".repeat(FILE_BYTES_MAX + 1)), "larger than 1 MiB"),
         (file(&aliases), "more than 1 MiB"),
         (file("# {{ env `A` }}\nhttp: '{{ env `A` }}'"), "/d/a.yml: line 2 is a Go template"),

@@ -1,11 +1,12 @@
 //! Reads Docker's `/etc/docker/daemon.json`, some of whose settings skep honours.
 
-use std::{fs, io};
+use std::io;
 
 use serde_json::{Map, Value};
 use thiserror::Error;
 
 use crate::id_map::in_user_namespace;
+use crate::input;
 
 /// The file's path.
 pub const PATH: &str = "/etc/docker/daemon.json";
@@ -24,7 +25,7 @@ pub struct DaemonJsonError {
 /// # Errors
 /// The file cannot be read, or is not a JSON object.
 pub fn read() -> Result<Map<String, Value>, DaemonJsonError> {
-    match fs::read(PATH) {
+    match input::read_file(PATH) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Map::new()),
         _ if in_user_namespace() => Ok(Map::new()),
         Err(error) => Err(DaemonJsonError { reason: error.to_string() }),
@@ -37,11 +38,11 @@ pub fn read() -> Result<Map<String, Value>, DaemonJsonError> {
 /// # Errors
 /// The input is not a JSON object.
 pub fn parse(bytes: &[u8]) -> Result<Map<String, Value>, DaemonJsonError> {
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    if bytes.trim_ascii().is_empty() {
+    let text = input::decode(bytes).map_err(|error| DaemonJsonError { reason: error.to_string() })?;
+    if text.trim_ascii().is_empty() {
         return Ok(Map::new());
     }
-    serde_json::from_slice(bytes).map_err(|error| DaemonJsonError { reason: error.to_string() })
+    serde_json::from_str(&text).map_err(|error| DaemonJsonError { reason: error.to_string() })
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub mod health;
 pub mod human;
 #[cfg(target_os = "linux")]
 pub mod id_map;
+pub mod input;
 pub mod keyed_map;
 pub mod limits;
 pub mod mount_point;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use skep_common::input;
 
 use super::spec::{Device, Spec};
 
 /// The maximum spec file size, in bytes. The spec of a host full of GPUs is a few hundred kilobytes.
-const SIZE_MAX: u64 = 4 << 20;
+const SIZE_MAX: usize = 4 << 20;
 
 /// The host's CDI (Container Device Interface) devices.
 #[derive(Debug, Default)]
@@ -103,11 +104,8 @@ fn read_spec(path: &Path) -> Result<Spec, String> {
     if !status.is_file() {
         return Err("it is not a file".to_owned());
     }
-    let mut spec_contents = String::new();
-    File::open(path).map_err(to_message)?.take(SIZE_MAX + 1).read_to_string(&mut spec_contents).map_err(to_message)?;
-    if spec_contents.len() as u64 > SIZE_MAX {
-        return Err(format!("it is larger than {} MiB", SIZE_MAX >> 20));
-    }
+    let bytes = File::open(path).and_then(|file| input::read(file, SIZE_MAX)).map_err(to_message)?;
+    let spec_contents = input::decode(&bytes).map_err(|error| error.to_string())?;
     let spec: Spec = match path.extension().is_some_and(|ext| ext == "json") {
         true => serde_json::from_str(&spec_contents).map_err(|error| error.to_string())?,
         false => yaml_serde::from_str(&spec_contents).map_err(|error| error.to_string())?,

@@ -1,11 +1,11 @@
 //! OCI `exec`: runs another process in a container, confined like the container's own.
 
-use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use oci_spec::runtime::{Capability, LinuxCapabilities, LinuxNamespaceType, Process};
+use skep_common::input;
 
 use super::create::{prepare_for_fork, set_listen_fds_env};
 use super::error::{Error, Result};
@@ -155,8 +155,8 @@ fn inherited_stdio_or_terminal(terminal: bool) -> Result<Stdio> {
 
 fn read_process_file(path: &PathBuf) -> Result<Process> {
     let read_error = |source: io::Error| Error::Unreadable { path: path.clone(), source };
-    let text = fs::read(path).map_err(read_error)?;
-    parse_spec_document(&text, "/scheduler/flags").map_err(|error| read_error(error.into()))
+    let text = input::read_text(path).map_err(read_error)?;
+    parse_spec_document(text.as_bytes(), "/scheduler/flags").map_err(|error| read_error(error.into()))
 }
 
 /// The container's process spec, overridden by the exec options.

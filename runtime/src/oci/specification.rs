@@ -15,6 +15,7 @@ use oci_spec::runtime::{
 };
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skep_common::input;
 
 use super::SHARED_ROOT;
 use super::error::{Error, Result};
@@ -42,12 +43,12 @@ const HOOKS_MAX: usize = 1000;
 /// Reads a bundle's config.json.
 pub(super) fn load_config_json(bundle_dir: &Path) -> Result<Spec> {
     let path = bundle_dir.join("config.json");
-    let text = match fs::read(&path) {
+    let text = match input::read_text(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(Error::NoSpecification(path)),
         Err(source) => return Err(Error::Unreadable { path, source }),
     };
-    let specification: Spec = parse_spec_document(&text, "/process/scheduler/flags")
+    let specification: Spec = parse_spec_document(text.as_bytes(), "/process/scheduler/flags")
         .map_err(|error| Error::Unreadable { path, source: error.into() })?;
     let version = specification.version();
     if version.split('.').next() != Some("1") || version.split('.').count() < 3 {

@@ -55,6 +55,7 @@ mod golden;
 mod guides;
 mod hooks;
 mod images;
+mod input_files;
 mod install;
 mod jobs;
 mod join;

@@ -9,6 +9,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skep_common::input;
 use tokio_rustls::TlsAcceptor;
 
 use super::ServeError;
@@ -35,7 +36,8 @@ impl TlsFiles {
             WebPkiClientVerifier::builder_with_provider(Arc::new(client_ca_store), Arc::clone(&crypto_provider))
                 .build()
                 .map_err(certificate_error(&self.authorities))?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(certificate_error(&self.key))?;
+        let key_pem = input::read_text_lossy(&self.key).map_err(certificate_error(&self.key))?;
+        let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(certificate_error(&self.key))?;
         let server = ServerConfig::builder_with_provider(crypto_provider)
             .with_safe_default_protocol_versions()
             .map_err(certificate_error(&self.certificate))?
@@ -83,7 +85,8 @@ fn http1_acceptor(mut server: ServerConfig) -> TlsAcceptor {
 }
 
 fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ServeError> {
-    CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(certificate_error(path))
+    let pem = input::read_text_lossy(path).map_err(certificate_error(path))?;
+    CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(certificate_error(path))
 }
 
 fn certificate_error<E: Display>(path: &Path) -> impl FnOnce(E) -> ServeError + use<E> {

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::decode;
+use crate::text::decode;
 
 fn with(files: &[(&str, &str)]) -> Result<Loaded, String> {
     loaded(files, |_| {})
@@ -23,7 +23,7 @@ fn non_utf8_env_file_is_decoded_or_rejected_with_its_path() {
     let utf16: Vec<u8> = "\u{feff}PW=s\u{fc}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(password(&utf16).unwrap(), "s\u{fc}");
     for bad in [&b"\nPW=s\xfc"[..], b"\nP\0W\0=\0s\0"] {
-        assert_eq!(password(bad).unwrap_err(), "/p/.env:2: the line is not UTF-8 text: save the file as UTF-8");
+        assert_eq!(password(bad).unwrap_err(), "/p/.env:2: it is not UTF-8 text: save it as UTF-8");
     }
     assert!(refused(&decode(b"services: {web: {image: \xfc}}")).contains("not UTF-8"));
 }

@@ -1,9 +1,9 @@
 //! Conversions from a Compose service to Docker API types, shared by single-host projects and swarm stacks.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use skep_base::mount::Kind;
+use skep_common::input;
 use skep_compose::model::{DeviceRequest, HealthCheck, Limits, Mount, Network, Service, Texts, Variables};
 use skep_compose::values::{Bytes, Cpus};
 use skep_compose::{Project, Source, Warning};
@@ -263,7 +263,7 @@ pub(crate) fn read_secret_or_config_contents(project: &Project, section: &str) -
         let data = match project.secret_or_config_source(section, key, definition).map_err(invalid_project_error)? {
             Source::External => continue,
             Source::Text(text) => text.into_bytes(),
-            Source::File(path) => fs::read(&path).map_err(Error::file("read", &path))?,
+            Source::File(path) => input::read_file(&path).map_err(Error::file("read", &path))?,
         };
         contents_by_key.insert(key.clone(), Data(data));
     }

@@ -1,8 +1,8 @@
 //! The OpenPGP key that releases must be signed with, and the verification of a detached signature by gpgv(1).
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
+use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,13 +10,12 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_common::files::{self, Durability};
+use skep_common::input;
 
 use crate::error::{Error, Result};
 
 /// Where a host keeps its release key.
 pub const RELEASE_KEY_PATH: &str = "/etc/skep/release-key.asc";
-/// The maximum size of a key, signature or checksum file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 // Packet tags and a signature type (RFC 4880, 4.3 and 5.2.1).
 const SIGNATURE: u8 = 2;
@@ -55,7 +54,7 @@ impl ReleaseKey {
             return Ok(None);
         }
         let path = path.unwrap_or(Path::new(RELEASE_KEY_PATH));
-        let content = read_small_file(path).map_err(Error::file("read the release key", path))?;
+        let content = input::read_file(path).map_err(Error::file("read the release key", path))?;
         let key_error = |reason: &str| Error::bad_argument(format!("{} {reason}", path.display()));
         let not_a_key_error = || key_error("is not an OpenPGP public key: use the output of `gpg --armor --export`");
         let keyring = decode_public_keys(&content).ok_or_else(not_a_key_error)?;
@@ -82,7 +81,7 @@ impl ReleaseKey {
                 self.path.display()
             ))
         };
-        let content = read_small_file(signature)
+        let content = input::read_file(signature)
             .map_err(|error| signature_error(&format!("{error}. Download the signature with the release")))?;
         // Give gpgv copies in a private directory, so that it verifies the same bytes that the caller parses and sees no other keyring.
         let gpg_home = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
@@ -112,12 +111,6 @@ impl ReleaseKey {
     }
 }
 
-pub(super) fn read_small_file(path: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut content)?;
-    if content.len() as u64 > FILE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(content) }
-}
-
 /// Removes the armour (RFC 4880, 6.2). A file with a private key is refused, because `node add` copies it to other hosts.
 fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
     let is_public_key_packet = |bytes: &[u8]| matches!(bytes.first(), Some(0x98..=0x9a | 0xc6));
@@ -125,10 +118,11 @@ fn decode_public_keys(content: &[u8]) -> Option<Vec<u8>> {
         return Some(content.to_vec());
     }
     // Reject binary data in an ASCII-armoured file, because a binary key after an armoured key would be silently skipped.
-    if content.contains(&0) {
+    let (text, _) = input::decode_lossy(content);
+    if text.contains('\0') {
         return None;
     }
-    let (text, mut keyring) = (String::from_utf8_lossy(content), Vec::new());
+    let mut keyring = Vec::new();
     for block in text.split("-----BEGIN PGP ").skip(1) {
         let (body, _) = block.strip_prefix("PUBLIC KEY BLOCK-----")?.split_once("-----END PGP ")?;
         let is_header_or_checksum = |line: &str| line.contains(':') || line.starts_with('=');

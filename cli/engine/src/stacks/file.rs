@@ -99,7 +99,6 @@ impl Prepared {
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the file is corrupt, or from a release with another plan format.
     pub fn read(text: &str) -> Result<(Self, String)> {
-        let text = text.trim_start_matches('\u{feff}');
         let header: FormatHeader = serde_json::from_str(text).map_err(|_| invalid_plan_error())?;
         if header.format != FORMAT {
             return Err(Error::bad_argument(format!(
@@ -151,8 +150,7 @@ mod tests {
             desired: build_desired_stack(&project(FILE)).unwrap(),
         };
         let original = planned(&prepared);
-        let (read, index) =
-            Prepared::read(&format!("\u{feff}{}\r\n", prepared.to_plan_file(&original).unwrap())).unwrap();
+        let (read, index) = Prepared::read(&format!("{}\r\n", prepared.to_plan_file(&original).unwrap())).unwrap();
         assert_eq!((index.as_str(), planned(&read).index.as_str()), (original.index.as_str(), original.index.as_str()));
         assert_eq!((read.stack.as_str(), read.prune), ("app", true));
         assert_eq!(read.desired.secrets_and_configs, prepared.desired.secrets_and_configs);

@@ -10,6 +10,7 @@ pub use skep_cluster::backup::Description;
 use skep_cluster::client::Client;
 use skep_cluster::{backup, node};
 use skep_common::files::{self, Durability, FileLock};
+use skep_common::input;
 
 use super::addresses;
 use super::join::{Founded, non_empty, resolve_node_addresses};
@@ -46,8 +47,12 @@ pub struct Restore {
     pub data_path_addr: String,
 }
 
+fn read_error(path: &Path, error: &std::io::Error) -> Error {
+    Error::bad_argument(format!("cannot read {}: {error}", path.display()))
+}
+
 fn read_file(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
+    input::read_file(path).map_err(|error| read_error(path, &error))
 }
 
 fn write_private_file(path: &Path, content: &[u8]) -> Result<()> {
@@ -100,7 +105,8 @@ fn read_key(path: &Path, unlock_key: Option<&str>) -> Result<Vec<u8>> {
 }
 
 fn describe_file(path: &Path, key: Option<&[u8]>) -> Result<Description> {
-    let description = backup::describe(&read_file(path)?, key);
+    let file = backup::read_snapshot_file(path).map_err(|error| read_error(path, &error))?;
+    let description = backup::describe(&file, key);
     description.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 

@@ -244,8 +244,8 @@ pub(crate) fn resolve_security_options(values: &[String]) -> Result<Vec<String>>
     let resolve_option = |text: &String| match text.split_once('=').or_else(|| text.split_once(':')) {
         Some(("seccomp", "unconfined" | "builtin")) | None => Ok(text.clone()),
         Some(("seccomp", file)) => {
-            let profile = crate::remote::read_to_string(file)
-                .with_context(|| format!("opening seccomp profile ({file}) failed"))?;
+            let profile =
+                crate::remote::read_text(file).with_context(|| format!("opening seccomp profile ({file}) failed"))?;
             serde_json::from_str::<serde_json::Value>(&profile)
                 .with_context(|| format!("compacting json for seccomp profile ({file}) failed"))?;
             Ok(format!("seccomp={profile}"))

@@ -1,8 +1,7 @@
 //! `login` and `logout`.
 
-use std::io::Read;
-
 use anyhow::{Context, Result, bail};
+use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_engine::ErrorKind;
 use skep_engine::logins::{self, Login as Request};
 
@@ -106,9 +105,8 @@ fn read_login_credentials(args: &Login, previous_username: Option<String>) -> Re
     let password = match (&args.password, reads_password_from_stdin(args)) {
         (Some(password), false) => password.clone(),
         (_, true) => {
-            let mut stdin_password = String::new();
-            std::io::stdin().read_to_string(&mut stdin_password).context("cannot read the password")?;
-            stdin_password.trim_end_matches(['\n', '\r']).to_owned()
+            let bytes = input::read(std::io::stdin(), FILE_BYTES_MAX).context("cannot read the password")?;
+            input::decode(&bytes).context("cannot read the password")?.trim_end_matches(['\n', '\r']).to_owned()
         }
         (None, false) => prompt_on_terminal("Password: ", true)?,
     };

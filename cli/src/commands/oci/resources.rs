@@ -1,10 +1,10 @@
 //! Converts the flags of `oci update` to the `resources` object of an OCI spec.
 
-use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use skep_common::input::{self, FILE_BYTES_MAX};
 
 use crate::args::oci::Update;
 
@@ -41,10 +41,9 @@ pub(super) fn resources_from_flags(args: &Update) -> Result<Value> {
 }
 
 fn read_resources_file(path: &Path) -> Result<Value> {
-    let mut resources_json = String::new();
-    match path == Path::new("-") {
-        true => std::io::stdin().read_to_string(&mut resources_json)?,
-        false => std::fs::File::open(path)?.read_to_string(&mut resources_json)?,
+    let bytes = match path == Path::new("-") {
+        true => input::read(std::io::stdin(), FILE_BYTES_MAX)?,
+        false => input::read_file(path)?,
     };
-    Ok(serde_json::from_str(&resources_json)?)
+    Ok(serde_json::from_str(&input::decode(&bytes)?)?)
 }

@@ -8,7 +8,7 @@ use crate::format::output;
 use crate::remote;
 
 pub(super) fn run(node: &Node, path: &str) -> Result<i32> {
-    let file = remote::read_file(path, ACME_JSON_BYTES_MAX + 1).with_context(|| format!("cannot read {path}"))?;
+    let file = remote::read_file(path, ACME_JSON_BYTES_MAX).with_context(|| format!("cannot read {path}"))?;
     let (mut has_usable_cert, mut has_failed) = (false, false);
     let print_outcome = |host: &str, outcome| {
         let outcome_label = match outcome {

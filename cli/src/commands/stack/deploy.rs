@@ -167,7 +167,7 @@ fn load_saved_plan(file: &Path, args: &Deploy) -> Result<DeploySource> {
                instead"
         );
     }
-    let read_plan_file = || -> Result<_> { Ok(Prepared::read(&remote::read_to_string(file)?)?) };
+    let read_plan_file = || -> Result<_> { Ok(Prepared::read(&remote::read_text(file)?)?) };
     let (prepared_stack, plan_hash) = read_plan_file().with_context(|| format!("cannot apply {}", file.display()))?;
     if prepared_stack.stack() != args.stack {
         bail!("{} is a plan for the stack {}, not for {}", file.display(), prepared_stack.stack(), args.stack);

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 use futures::StreamExt;
+use skep_common::input;
 use skep_engine::docker::swarm::ExternalCa;
 use skep_engine::swarm::Swarm;
 use skep_engine::swarm::root::{NextRoot, Rotation};
@@ -64,7 +65,7 @@ fn external_cas_if_any(external_cas: &[ExternalCa]) -> Option<Vec<ExternalCa>> {
 }
 
 fn read_pem_file(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
+    input::read_text(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Shows the rotation's progress until it completes. Returns false if the user interrupts.

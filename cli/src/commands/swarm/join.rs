@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use skep_common::duration::positive_duration;
+use skep_common::input;
 use skep_engine::ErrorKind;
 use skep_engine::docker::swarm::JoinRequest;
 use skep_engine::swarm::connectivity::JOIN_CHECK_TIMEOUT;
@@ -17,7 +18,7 @@ use crate::context::{self, Node};
 use crate::format::output;
 use crate::terminal;
 
-const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+const TOKEN_FILE_BYTES_MAX: usize = 4096;
 /// After this delay, `swarm join` prints what it is waiting for.
 const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
@@ -99,11 +100,9 @@ fn read_token_file(path: &Path) -> Result<String> {
 
 /// Reads a join token. Errors never quote the content, because it is secret.
 fn read_token(source: impl Read) -> Result<String> {
-    let mut bytes = Vec::new();
-    let length = source.take(TOKEN_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    ensure!(length as u64 <= TOKEN_FILE_BYTES_MAX, "it is longer than {TOKEN_FILE_BYTES_MAX} bytes");
-    let text = String::from_utf8(bytes).map_err(|_| anyhow!("it is not UTF-8 text"))?;
-    let token = text.trim_start_matches('\u{feff}').trim();
+    let bytes = input::read(source, TOKEN_FILE_BYTES_MAX)?;
+    let text = input::decode(&bytes)?;
+    let token = text.trim();
     ensure!(!token.is_empty(), "it is empty");
     ensure!(
         !token.contains(char::is_whitespace),
@@ -121,8 +120,9 @@ mod tests {
         let read = |bytes: &[u8]| read_token(bytes).unwrap_or_else(|error| error.to_string());
         assert_eq!(read("\u{feff}SWMTKN-1-a\r\n\r\n".as_bytes()), "SWMTKN-1-a");
         assert_eq!(read(b" \n"), "it is empty");
-        assert_eq!(read(b"\xff\xfeS\0"), "it is not UTF-8 text");
+        assert_eq!(read(b"\xff\xfeS\0"), "S");
+        assert_eq!(read(b"S\xfc"), "it is not UTF-8 text: save it as UTF-8");
         assert!(read(b"SWMTKN-1-a\nSWMTKN-1-b").starts_with("it must hold only the token"));
-        assert!(read_token(std::io::repeat(b'a')).is_err_and(|error| error.to_string().contains("4096 bytes")));
+        assert!(read_token(std::io::repeat(b'a')).is_err_and(|error| error.to_string().contains("4 KiB")));
     }
 }

@@ -1,6 +1,7 @@
 //! Converts the proxy's flags of `swarm init` and `swarm update` to a request.
 
 use anyhow::{Context, Result, ensure};
+use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_engine::docker::swarm::ProxyConfig;
 use skep_engine::swarm::proxy_options::{ProxyOptionList, ProxyOptions, ProxyOptionsChange, is_staging_directory};
 
@@ -43,9 +44,13 @@ pub(super) fn proxy_config_from_flags(flags: &ProxyFlags) -> Result<Option<Proxy
 pub(super) fn proxy_options_from_flags(flags: &ProxyFlags) -> Option<ProxyOptionsChange> {
     // CDNs publish their networks one per line, and Traefik separates them with commas.
     let to_option_list = |values: &[String]| {
-        let split_values =
-            values.iter().flat_map(|value| value.split([',', '\u{feff}'])).flat_map(str::split_whitespace);
-        (!values.is_empty()).then(|| ProxyOptionList { values: split_values.map(str::to_owned).collect() })
+        let mut list = ProxyOptionList::default();
+        for value in values {
+            // A value is often a file's content, as in `"$(cat networks.txt)"`.
+            let (text, _) = input::decode_lossy(value.as_bytes());
+            list.values.extend(text.split(',').flat_map(str::split_whitespace).map(str::to_owned));
+        }
+        (!values.is_empty()).then_some(list)
     };
     let options_change = ProxyOptionsChange {
         trusted_from: to_option_list(&flags.proxy_trusted_from),
@@ -92,12 +97,13 @@ fn read_acme_ca(path: &str) -> Result<String> {
     if path.is_empty() {
         return Ok(String::new());
     }
-    let bytes = crate::remote::read_file(path, usize::MAX).with_context(|| format!("--acme-ca: cannot read {path}"))?;
-    let text = skep_compose::decode(&bytes);
+    let bytes =
+        crate::remote::read_file(path, FILE_BYTES_MAX).with_context(|| format!("--acme-ca: cannot read {path}"))?;
+    let (text, _) = input::decode_lossy(&bytes);
     ensure!(text.contains("-----BEGIN CERTIFICATE-----"), "--acme-ca: {path} has no certificate in PEM format");
     // Refuse a private key, because the swarm's settings are shown to every client of the API.
     ensure!(!text.contains("PRIVATE KEY-----"), "--acme-ca: {path} has a private key: pass the certificate alone");
-    Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n"))
+    Ok(text.replace("\r\n", "\n"))
 }
 
 #[cfg(test)]

@@ -2,7 +2,6 @@
 //! name delays nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use hyper::Uri;
+use skep_common::input;
 use skep_routes::config::{Entry, ExternalServer};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -110,14 +110,15 @@ fn resolve(url: &str, ca_bundle_path: Option<&Path>) -> Result<ExternalServer, S
 fn read_roots(ca_bundle_path: Option<&Path>) -> Result<String, String> {
     let path = ca_bundle_path.or_else(|| SYSTEM_BUNDLES.into_iter().map(Path::new).find(|path| path.exists()));
     let path = path.ok_or("forward-auth over HTTPS needs root certificates: install the package ca-certificates")?;
-    let pem =
-        fs::read(path).map_err(|error| format!("cannot read the root certificates {}: {error}", path.display()))?;
-    Ok(String::from_utf8_lossy(&pem).trim_start_matches('\u{feff}').to_owned())
+    input::read_text_lossy(path)
+        .map_err(|error| format!("cannot read the root certificates {}: {error}", path.display()))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -12,6 +12,7 @@ use skep_cluster::api::{
     RestoreItem, SnapshotRemoval, StartRestoreResponse,
 };
 use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_common::input;
 use skep_runtime::config::ContainerConfig;
 use skep_runtime::{Runtime, Volumes};
 use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};
@@ -38,7 +39,8 @@ pub struct RepositoryFiles {
 impl RepositoryFiles {
     fn read(&self) -> Result<Access> {
         let read_file = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
+            input::read_file(path)
+                .map_err(|error| Error::bad_argument(format!("cannot read {}: {error}", path.display())))
         };
         let credentials = self.credentials_file.as_ref().map(read_file).transpose()?.unwrap_or_default();
         Ok(Access { url: self.url.clone(), password: read_file(&self.password_file)?, credentials })

@@ -33,6 +33,8 @@ fn certificate_bundle_accepts_any_order_and_line_ending() {
             assert_eq!(certificate.key_pem.0, parts[0]);
         }
     }
+    let utf16: Vec<u8> = format!("\u{feff}{}", parts.concat()).encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(parse_bundle(&utf16, HOST), parse_bundle(parts.concat().as_bytes(), HOST));
 }
 
 #[test]
@@ -64,7 +66,7 @@ fn unusable_certificate_bundle_is_rejected_with_reason() {
         (format!("{key}{}", &leaf[..100]).into_bytes(), "incomplete"),
         (leaf.into_bytes(), "no private key"),
         (key.into_bytes(), "no certificate"),
-        (b"\xff\xfe-\0".to_vec(), "UTF-16"),
+        (b"\xff\xfe-\0".to_vec(), "not PEM"),
         (Vec::new(), "not PEM"),
     ];
     for (pem, reason) in cases {

@@ -27,7 +27,7 @@ fn invalid_htpasswd_data_is_refused_without_being_quoted() {
         ("\nhunter2", "line 2"),
         ("ann:hunter2", "no valid"),
         ("ann:$apr1$salt$hunter2", "no valid"),
-        ("a\0n\0n\0", "UTF-16"),
+        ("a\0n\0n\0", "save it as UTF-8"),
         (&format!("{USER}\n{USER}"), "repeats"),
         (&format!("ann:{}", BCRYPT.replace("$04$", "$15$")), "cost"),
     ] {

@@ -3,19 +3,16 @@
 use std::collections::BTreeMap;
 
 use rusty_s3::{Credentials, UrlStyle};
+use skep_common::input;
 
 use crate::error::{Error, Result};
 
 /// Reads a password file as restic does: a byte order mark selects the encoding, and surrounding white space is removed.
 pub(super) fn parse_password(file: &[u8]) -> Result<Vec<u8>> {
-    let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(to_code_unit).collect::<Vec<_>>())
-            .into_bytes()
-    };
-    let decoded_bytes = match file {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => rest.to_vec(),
+    let decoded_bytes = match input::mark_length(file) {
+        // Half a code unit at the end, such as an appended newline, is no part of the password.
+        2 => input::decode_lossy(&file[..file.len() - file.len() % 2]).0.into_owned().into_bytes(),
+        length => file[length..].to_vec(),
     };
     // The password may be binary, so the lossy text is used only to measure the surrounding white space.
     let text = String::from_utf8_lossy(&decoded_bytes);
@@ -39,9 +36,10 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
     if file.is_empty() {
         return Ok(Account::default());
     }
+    let text = input::decode(file).map_err(|error| invalid(&error.to_string()))?;
     let mut profiles: BTreeMap<&str, BTreeMap<String, &str>> = BTreeMap::new();
     let mut profile = "default";
-    for (index, line) in decode_utf8(file)?.lines().map(str::trim).enumerate() {
+    for (index, line) in text.lines().map(str::trim).enumerate() {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             profile = name.trim();
         } else if !line.is_empty() && !line.starts_with(['#', ';']) {
@@ -74,16 +72,6 @@ pub(super) fn parse_credentials(file: &[u8]) -> Result<Account> {
     Ok(Account { credentials: Some(credentials), region, style: url_style })
 }
 
-fn decode_utf8(file: &[u8]) -> Result<&str> {
-    let encoding = match (file, str::from_utf8(file)) {
-        ([0xff, 0xfe, 0, 0, ..] | [0, 0, ..] | [_, 0, 0, 0, ..], _) => "UTF-32",
-        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..], _) => "UTF-16",
-        (_, Ok(text)) => return Ok(text.trim_start_matches('\u{feff}')),
-        (_, Err(_)) => "an encoding such as Latin-1",
-    };
-    Err(invalid(&format!("the file is in {encoding}; save it as UTF-8")))
-}
-
 fn parse_assignment(line: &str) -> Option<(&str, &str)> {
     let line = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(line);
     let (name, value) = line.split_once('=')?;
@@ -114,6 +102,8 @@ mod tests {
             assert_eq!(parse_password(file).unwrap(), b"a b");
         }
         assert_eq!(parse_password(b"\n\x80\n\x81\xc2\xa0").unwrap(), b"\x80\n\x81");
+        assert_eq!(parse_password(b"\xef\xbb\xbf\x80").unwrap(), b"\x80");
+        assert_eq!(parse_password(b"\xff\xfea\0\n").unwrap(), b"a");
         assert!(parse_password(b" \n").is_err());
     }
 
@@ -134,9 +124,9 @@ mod tests {
     #[test]
     fn invalid_s3_credentials_are_explained_but_not_quoted() {
         for (file, expected) in [
-            (&b"\xff\xfeA\0"[..], "UTF-16"),
-            (b"\xff\xfe\0\0", "UTF-32"),
-            (b"A=\xe9", "Latin-1"),
+            (&b"\xff\xfeA\0=\0x\0"[..], "AWS_ACCESS_KEY_ID is missing"),
+            (b"\xff\xfe\0\0", "line 1"),
+            (b"A=\xe9", "save it as UTF-8"),
             (b"\nhunter2", "line 2"),
             (b"A=\"hunter2", "line 1"),
             (b"AWS_ACCESS_KEY_ID=hunter2", "AWS_SECRET_ACCESS_KEY is missing"),

@@ -58,6 +58,17 @@ fn product_code_does_not_use_the_reader_of_the_tar_crate() {
     assert_only_in("", r"\Wtar::(Archive\W|\*|\{([^}]*\s)?Archive\W)", &[]);
 }
 
+/// `skep_common::input` decodes with one library call, so that every input accepts the same encodings.
+#[test]
+fn byte_order_marks_are_handled_in_one_place() {
+    let marks = r"(?i)u\{feff\}|0xfeff|(0x|\\x)(ff(, 0x|\\x)fe|fe(, 0x|\\x)ff|ef(, 0x|\\x)bb)|(from|decode)_utf16";
+    // The interface identifier of an IPv6 address has the same two bytes.
+    assert_only_in("", marks, &["net/src/model/ipv6.rs"]);
+    assert_only_in("", r"encoding_rs|save it as UTF-8", &["runtime/common/src/input.rs"]);
+    // As in restic, a password may be binary after its mark.
+    assert_only_in("", r"mark_length", &["runtime/common/src/input.rs", "runtime/volumes/src/backup/secrets.rs"]);
+}
+
 /// These words say nothing about a value. Use `request`, `response`, `output`, `event`, `timeout`, `env` and the like.
 #[test]
 fn local_variables_avoid_vague_words() {

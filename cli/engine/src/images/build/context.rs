@@ -1,6 +1,5 @@
 //! Turns every kind of build context into a directory, and reads its Dockerfile and ignore file.
 
-use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 use skep_buildkit::dockerfile::Dockerfile;
 use skep_common::compression::{Compression, is_plain_tar, read_prefix};
+use skep_common::input::{self, FILE_BYTES_MAX, NotText};
 
 use super::{BuildDir, BuildImage, ignore_file};
 use crate::error::{Error, Result};
@@ -43,7 +43,7 @@ impl BuildDir {
             return self.context_from_input(self.spool(input)?, file);
         }
         let source = match file {
-            Some(STDIN) => Source::Text(read_all(self.spool(input)?)?),
+            Some(STDIN) => Source::Text(read_dockerfile(self.spool(input)?)?),
             Some(url) if is_url(url) => {
                 Source::Text(Context::read(self.download(url, "file")?, Source::File(None), true)?.dockerfile)
             }
@@ -68,7 +68,7 @@ impl BuildDir {
         match (is_archive, file) {
             (true, file) => self.unpack_context(&mut input, file),
             (false, None) => {
-                Context::read(self.unpack(&mut io::empty(), "context")?, Source::Text(read_all(input)?), true)
+                Context::read(self.unpack(&mut io::empty(), "context")?, Source::Text(read_dockerfile(input)?), true)
             }
             (false, Some(_)) => Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one")),
         }
@@ -127,7 +127,7 @@ impl Context {
             true => fs::canonicalize(path).is_ok_and(|path| path.starts_with(&directory) && path.is_file()),
             false => path.exists() && !path.is_dir(),
         };
-        let read = |path: &Path| fs::read(path).map_err(Error::file("read", path));
+        let read = |path: &Path| input::read_file(path).map_err(Error::file("read", path));
         let mut ignore_files = vec![directory.join(".dockerignore"), directory.join(".containerignore")];
         let dockerfile = match source {
             Source::Text(text) => text,
@@ -147,23 +147,37 @@ impl Context {
         };
         let patterns =
             ignore_files.into_iter().find(is_usable).map(|path| read(&path)).transpose()?.unwrap_or_default();
-        let ignore_patterns = ignore_file::patterns_for_buildah(&directory, &String::from_utf8_lossy(&patterns))?;
+        let ignore_patterns = ignore_file::patterns_for_buildah(&directory, &input::decode_lossy(&patterns).0)?;
         Ok(Self { directory, dockerfile, ignore_patterns })
     }
 
     /// Parses the Dockerfile, of which only the comments may be in another encoding than UTF-8.
     pub(super) fn parse_dockerfile(&self) -> Result<Dockerfile> {
-        let text = String::from_utf8_lossy(&self.dockerfile);
+        let (text, has_bad_bytes) = input::decode_lossy(&self.dockerfile);
         let is_damaged = |line: &str| line.contains(char::REPLACEMENT_CHARACTER) && !line.trim_start().starts_with('#');
-        if matches!(text, Cow::Owned(_)) && text.lines().any(is_damaged) {
-            return Err(Error::bad_argument("the Dockerfile is not UTF-8 text: convert it, for example with iconv"));
+        if has_bad_bytes && text.lines().any(is_damaged) {
+            return Err(Error::bad_argument(format!("cannot read the Dockerfile: {NotText}")));
         }
         Dockerfile::parse(&text).map_err(Error::bad_argument)
     }
 }
 
-fn read_all(mut input: impl Read) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    input.read_to_end(&mut bytes).map_err(Error::Pipe)?;
-    Ok(bytes)
+fn read_dockerfile(source: impl Read) -> Result<Vec<u8>> {
+    input::read(source, FILE_BYTES_MAX)
+        .map_err(|error| Error::bad_argument(format!("cannot read the Dockerfile: {error}")))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dockerfile_and_dockerignore_may_start_with_a_byte_order_mark() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("Dockerfile"), "\u{feff}FROM a\r\n").unwrap();
+        fs::write(directory.path().join(".dockerignore"), "\u{feff}a b\r\n").unwrap();
+        let context = Context::read(directory.path().into(), Source::File(None), false).unwrap();
+        assert_eq!((context.parse_dockerfile().unwrap().stages.len(), context.ignore_patterns.as_str()), (1, "a b"));
+    }
 }

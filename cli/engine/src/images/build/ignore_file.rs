@@ -15,9 +15,9 @@ pub(super) fn patterns_for_buildah(context: &Path, text: &str) -> Result<String>
     Ok(patterns.join("\n"))
 }
 
-/// Removes a byte order mark, comments, and the spaces around a pattern and after its `!`.
+/// Removes comments, and the spaces around a pattern and after its `!`.
 fn trim_patterns(text: &str) -> Vec<String> {
-    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.starts_with('#'));
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
     let patterns = lines.map(|line| match line.trim().strip_prefix('!') {
         Some(negated_pattern) => format!("!{}", negated_pattern.trim().trim_start_matches('/')),
         None => line.trim().to_owned(),
@@ -28,7 +28,7 @@ fn trim_patterns(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn dockerignore_patterns_are_stripped_of_surrounding_whitespace_and_utf8_bom() {
-        assert_eq!(super::trim_patterns("\u{feff}a b\r\n c \n# x\n! /d/e  \n"), ["a b", "c", "!d/e"]);
+    fn dockerignore_patterns_are_stripped_of_surrounding_whitespace() {
+        assert_eq!(super::trim_patterns("a b\r\n c \n# x\n! /d/e  \n"), ["a b", "c", "!d/e"]);
     }
 }

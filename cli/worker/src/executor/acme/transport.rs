@@ -78,7 +78,7 @@ impl Transport {
         let directory_uri = server.directory.parse::<Uri>().ok();
         let authority = directory_uri.as_ref().and_then(Uri::authority);
         let authority = authority.ok_or_else(|| AcmeError::Protocol(format!("{} is not a URL", server.directory)))?;
-        let ca_bundle = (!server.ca_pem.is_empty()).then(|| memory_file(server.ca_pem.trim_start_matches('\u{feff}')));
+        let ca_bundle = (!server.ca_pem.is_empty()).then(|| memory_file(&server.ca_pem));
         let ca_bundle =
             ca_bundle.transpose().map_err(|error| AcmeError::Unreachable(format!("cannot load --acme-ca: {error}")))?;
         if let Some(ca_bundle_file) = &ca_bundle {
