@@ -12,7 +12,6 @@ mod resolver;
 mod rfc2136;
 #[cfg(test)]
 mod tests;
-mod transport;
 
 use std::time::Duration;
 

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use futures::future::{join_all, try_join_all};
 use hickory_proto::rr::{Name, RData, RecordType};
+use skep_http::dns::{Reply, exchange, query};
 
 use crate::resolver::Resolver;
-use crate::transport::{Reply, exchange, query};
 use crate::{Error, Result, display_name};
 
 const ADDRESSES_MAX: usize = 64;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hickory_proto::rr::{Name, RData, RecordType};
 use skep_common::resolv_conf::ResolvConf;
+use skep_http::dns::{Reply, exchange, query};
 
-use crate::transport::{Reply, exchange, query};
 use crate::{Error, Result, ancestors, display_name};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";

@@ -10,11 +10,11 @@ use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::TXT;
 use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType, TSigVerifier, TSigner};
+use skep_http::dns::{Reply, exchange, query};
 
 use crate::config::parse_address;
 use crate::fields::Fields;
 use crate::resolver::Resolver;
-use crate::transport::{Reply, exchange, query};
 use crate::{Change, DNS_PORT, Error, Result, display_name, parse_name};
 
 const TTL_SECONDS: u32 = 60;

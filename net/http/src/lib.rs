@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
 mod client;
+pub mod dns;
 mod proxy;
 mod resolver;
 mod retry_after;

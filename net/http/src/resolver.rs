@@ -1,7 +1,7 @@
 //! A DNS stub resolver that does not use libc.
 //!
 //! A static binary must not call `getaddrinfo`, which loads NSS modules at run time. This resolver reads `/etc/hosts`, then queries the
-//! name servers of `/etc/resolv.conf`, over UDP and, for truncated answers, TCP (RFC 1035). The HTTP client never calls it for IP literals.
+//! name servers of `/etc/resolv.conf`, over UDP and, if that fails, TCP (RFC 1035). The HTTP client never calls it for IP literals.
 
 use std::collections::BTreeSet;
 use std::error::Error as StdError;
@@ -13,19 +13,17 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::{Either, select};
-use hickory_proto::op::{Message, Query, ResponseCode};
-use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::rr::{Name, RecordType};
 use reqwest::Url;
 use reqwest::dns::{Addrs, Resolve, Resolving};
 use skep_common::resolv_conf::ResolvConf;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
+
+use crate::dns;
 
 const ATTEMPTS: usize = 2;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const AAAA_TIMEOUT: Duration = Duration::from_secs(1);
-const DATAGRAM_BYTES_MAX: usize = 4096;
 
 /// Resolves names with this host's `/etc/hosts` and `/etc/resolv.conf`.
 #[derive(Debug, Clone)]
@@ -233,90 +231,28 @@ async fn query_name_servers(servers: &[SocketAddr], name: &str, record_type: Rec
 }
 
 async fn query_server(server: SocketAddr, name: &str, record_type: RecordType) -> io::Result<Vec<IpAddr>> {
-    let query = Query::query(Name::from_ascii(name).map_err(io::Error::other)?, record_type);
-    let mut message = Message::query();
-    message.metadata.recursion_desired = true;
-    message.add_query(query.clone());
-    let request = message.to_vec().map_err(io::Error::other)?;
-    let response = exchange_udp(server, &request, message.metadata.id, &query).await?;
-    let response = if response.metadata.truncation {
-        let response = with_answer_timeout(exchange_tcp(server, &request)).await?;
-        check_matches_query(&response, message.metadata.id, &query)?;
-        response
-    } else {
-        response
+    let mut request = dns::query(&Name::from_ascii(name).map_err(io::Error::other)?, record_type);
+    request.metadata.recursion_desired = true;
+    let Ok(reply) = timeout(ANSWER_TIMEOUT, dns::exchange(server, &request)).await else {
+        return Err(io::Error::new(io::ErrorKind::TimedOut, "no answer"));
     };
-    match response.metadata.response_code {
-        ResponseCode::NoError | ResponseCode::NXDomain => {}
-        code => return Err(io::Error::other(format!("answered {code}"))),
+    let reply = reply?;
+    if !reply.is_conclusive() {
+        return Err(io::Error::other(format!("answered {}", reply.message.response_code)));
     }
     // A recursive server follows CNAMEs and includes the target records.
-    let addresses: BTreeSet<IpAddr> = response
-        .answers
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::A(address) => Some(IpAddr::V4(address.0)),
-            RData::AAAA(address) => Some(IpAddr::V6(address.0)),
-            _ => None,
-        })
-        .collect();
+    let addresses: BTreeSet<IpAddr> = reply.message.answers.iter().filter_map(|record| record.data.ip_addr()).collect();
     Ok(addresses.into_iter().collect())
-}
-
-async fn with_answer_timeout<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_TIMEOUT, future).await.unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer")))
-}
-
-async fn exchange_udp(server: SocketAddr, request: &[u8], id: u16, query: &Query) -> io::Result<Message> {
-    let bind_address: SocketAddr = match server {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(bind_address).await?;
-    // Connect the socket, so that it receives datagrams only from this server.
-    socket.connect(server).await?;
-    socket.send(request).await?;
-    with_answer_timeout(async {
-        let mut buffer = [0; DATAGRAM_BYTES_MAX];
-        loop {
-            let length = socket.recv(&mut buffer).await?;
-            // A response that does not match the query may be forged: keep waiting for the real one.
-            if let Ok(response) = Message::from_vec(&buffer[..length])
-                && check_matches_query(&response, id, query).is_ok()
-            {
-                return Ok(response);
-            }
-        }
-    })
-    .await
-}
-
-async fn exchange_tcp(server: SocketAddr, request: &[u8]) -> io::Result<Message> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(request.len()).map_err(io::Error::other)?;
-    stream.write_all(&length.to_be_bytes()).await?;
-    stream.write_all(request).await?;
-    let mut response = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut response).await?;
-    Message::from_vec(&response).map_err(io::Error::other)
-}
-
-fn check_matches_query(response: &Message, id: u16, query: &Query) -> io::Result<()> {
-    let echoes_query = response.queries.first().is_some_and(|echoed_query| echoed_query == query);
-    if response.metadata.id == id && echoes_query {
-        Ok(())
-    } else {
-        Err(io::Error::other("the response does not match the query"))
-    }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use hickory_proto::op::OpCode;
-    use hickory_proto::rr::Record;
+    use hickory_proto::op::{Message, OpCode};
     use hickory_proto::rr::rdata::A;
-    use tokio::net::TcpListener;
+    use hickory_proto::rr::{RData, Record};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, UdpSocket};
 
     use super::*;
 

@@ -17,7 +17,9 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum size of a UDP reply. Without EDNS a server may send only 512 bytes, but some send more.
 const DATAGRAM_BYTES_MAX: usize = 4096;
 
-pub(crate) struct Reply {
+/// A server's reply to a request.
+pub struct Reply {
+    /// The decoded reply.
     pub message: Message,
     /// The raw reply as received, for verifying its signature.
     pub bytes: Vec<u8>,
@@ -25,31 +27,34 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// Whether the reply is a definite answer about the name's records, including that there are none.
-    pub(crate) fn is_conclusive(&self) -> bool {
+    pub fn is_conclusive(&self) -> bool {
         matches!(self.message.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
     }
 
     /// The answers for `name` itself, without those for the target of its CNAME.
-    pub(crate) fn answers<'a>(&'a self, name: &'a Name) -> impl Iterator<Item = &'a RData> {
+    pub fn answers<'a>(&'a self, name: &'a Name) -> impl Iterator<Item = &'a RData> {
         self.message.answers.iter().filter(move |record| record.name == *name).map(|record| &record.data)
     }
 
     /// The response code as other DNS tools print it.
-    pub(crate) fn code(&self) -> String {
+    pub fn code(&self) -> String {
         format!("{:?}", self.message.response_code).to_uppercase()
     }
 }
 
 /// A query that does not request recursion.
-pub(crate) fn query(name: &Name, record_type: RecordType) -> Message {
-    let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
+pub fn query(name: &Name, record_type: RecordType) -> Message {
+    let mut message = Message::query();
     message.add_query(Query::query(name.clone(), record_type));
     message
 }
 
 /// Sends a request over UDP, and then over TCP if UDP fails or the reply is truncated. The server may therefore receive the request several
 /// times.
-pub(crate) async fn exchange(server: SocketAddr, request: &Message) -> io::Result<Reply> {
+///
+/// # Errors
+/// The server cannot be reached, or sends no valid reply in time.
+pub async fn exchange(server: SocketAddr, request: &Message) -> io::Result<Reply> {
     let bytes = request.to_vec().map_err(io::Error::other)?;
     match over_udp(server, request, &bytes).await {
         Ok(reply) => Ok(reply),
