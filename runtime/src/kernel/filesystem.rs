@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-use skep_common::files::{mounts_in_tree, remove_tree, unescape_mount_path};
+use skep_common::files::{THIS_THREAD, mounts_in_tree, read_mount_table, remove_tree};
 
 use super::error::{KernelError, Result};
 use super::mounts::{file_error, mount_error, mount_points, remount_with_flags};
@@ -86,15 +86,10 @@ pub(crate) fn unmount_tree(path: &Path) -> Result<()> {
 
 /// Whether a mount at `mount_point` is stacked on a shared one, whose propagation can then no longer be changed.
 fn covers_shared_mount(mount_point: &Path) -> Result<bool> {
-    let path = Path::new("/proc/thread-self/mountinfo");
-    let mount_table = fs::read(path).map_err(|error| file_error("read", path, error))?;
-    let rows = mount_table.split(|byte| *byte == b'\n').map(|line| Vec::from_iter(line.split(|byte| *byte == b' ')));
-    // The fields are the mount's ID, its parent's ID, two others, the mount point, the options, and the peer group.
-    let stacked_mounts = Vec::from_iter(rows.filter(|row| row.len() > 6 && unescape_mount_path(row[4]) == mount_point));
-    Ok(stacked_mounts.iter().any(|lower_mount| {
-        lower_mount[6].starts_with(b"shared:")
-            && stacked_mounts.iter().any(|upper_mount| upper_mount[1] == lower_mount[0])
-    }))
+    let mut mounts =
+        read_mount_table(THIS_THREAD).map_err(|error| file_error(error.action, &error.path, error.source))?;
+    mounts.retain(|entry| entry.point == mount_point);
+    Ok(mounts.iter().any(|lower| lower.is_shared && mounts.iter().any(|upper| upper.parent_id == lower.id)))
 }
 
 /// Makes ext4 spread new subdirectories across the disk. Otherwise their files share one inode group, where each

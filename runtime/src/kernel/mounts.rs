@@ -21,6 +21,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use skep_common::files::{THIS_THREAD, read_mount_table};
 use skep_common::id_map::{IdMap, in_user_namespace};
 
 use super::config::{Device, FileBind, KernelConfig, MemoryFile, Mount, MountKind, Propagation, Rootfs, Shm};
@@ -586,9 +587,7 @@ pub(crate) fn current_mount_flags(path: &str) -> MsFlags {
 
 /// The mount points in the calling thread's mount namespace.
 pub(super) fn mount_points() -> Vec<String> {
-    let mount_table = std::fs::read("/proc/thread-self/mountinfo").unwrap_or_default();
-    let mount_table = String::from_utf8_lossy(&mount_table);
-    mount_table.lines().filter_map(|line| line.split(' ').nth(4)).map(super::cgroup::unescape_mount_path).collect()
+    read_mount_table(THIS_THREAD).unwrap_or_default().iter().map(|entry| entry.point.display().to_string()).collect()
 }
 
 pub(super) fn propagation_flags(propagation: Propagation) -> MsFlags {

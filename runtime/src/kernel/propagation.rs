@@ -14,9 +14,8 @@ use std::rc::Rc;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, fstat, stat};
-use skep_common::files::mount_id;
+use skep_common::files::{MountEntry, mount_id, read_mount_table};
 
-use super::cgroup::unescape_mount_path;
 use super::config::{Mount, MountKind, Propagation};
 use super::copy_tree::device_and_inode;
 use super::error::{KernelError, Result};
@@ -35,19 +34,11 @@ pub(crate) struct Peer {
     of_host: Rc<OwnedFd>,
 }
 
-/// A line of /proc/PID/mountinfo.
-#[derive(Debug, PartialEq, Eq)]
-struct MountInfoEntry {
-    id: u64,
-    point: String,
-    is_shared: bool,
-}
-
 /// The host's mounts, as seen by a process in the host's mount namespace.
 struct HostMounts {
     /// The path `/proc/PID/root`.
     root: PathBuf,
-    table: Vec<MountInfoEntry>,
+    table: Vec<MountEntry>,
 }
 
 /// Finds the host peers of the mounts with shared propagation.
@@ -102,11 +93,8 @@ impl HostMounts {
                 && stat(&join_under_root(&process_root, source))
                     .is_ok_and(|source_stat| device_and_inode(&source_stat) == expected_file_id)
             {
-                let Ok(mount_table) = fs::read_to_string(proc_dir.join("mountinfo")) else { continue };
-                return Ok(Some(Self {
-                    root: process_root,
-                    table: mount_table.lines().filter_map(MountInfoEntry::parse).collect(),
-                }));
+                let Ok(table) = read_mount_table(&proc_dir) else { continue };
+                return Ok(Some(Self { root: process_root, table }));
             }
         }
         Ok(None)
@@ -122,10 +110,13 @@ impl HostMounts {
         let source_mount =
             source_mount.ok_or_else(|| to_error(io::Error::other("the mount no longer exists on the host")))?;
         if !source_mount.is_shared {
-            return Err(KernelError::NotShared { path: source.to_owned(), mount: source_mount.point.clone() });
+            return Err(KernelError::NotShared {
+                path: source.to_owned(),
+                mount: source_mount.point.display().to_string(),
+            });
         }
-        let mut add_peer = |entry: &MountInfoEntry, target: String, source_fd: &OwnedFd| -> io::Result<()> {
-            let host_mount = self.open_host_path(Path::new(&entry.point))?;
+        let mut add_peer = |entry: &MountEntry, target: String, source_fd: &OwnedFd| -> io::Result<()> {
+            let host_mount = self.open_host_path(&entry.point)?;
             // Another mount may cover this one.
             if mount_id(&host_mount)? == entry.id {
                 peers.push(Peer {
@@ -138,13 +129,13 @@ impl HostMounts {
         };
         add_peer(source_mount, target.to_owned(), &host_source_fd).map_err(to_error)?;
         for entry in self.table.iter().filter(|entry| include_submounts && entry.is_shared && entry.id != id) {
-            let Ok(relative_path) = Path::new(&entry.point).strip_prefix(&real_path) else { continue };
+            let Ok(relative_path) = entry.point.strip_prefix(&real_path) else { continue };
             let target = Path::new(target).join(relative_path).display().to_string();
             // An unreachable mount, such as a user's own file system, is not available to the container either.
             if let Err(error) =
-                self.open_host_path(Path::new(&entry.point)).and_then(|source_fd| add_peer(entry, target, &source_fd))
+                self.open_host_path(&entry.point).and_then(|source_fd| add_peer(entry, target, &source_fd))
             {
-                tracing::debug!(%error, path = entry.point, "cannot share a mount with a container");
+                tracing::debug!(%error, path = %entry.point.display(), "cannot share a mount with a container");
             }
         }
         Ok(())
@@ -157,16 +148,6 @@ impl HostMounts {
 
 fn join_under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
-}
-
-impl MountInfoEntry {
-    fn parse(line: &str) -> Option<Self> {
-        let mut fields = line.split(' ');
-        let mount_id = fields.next()?.parse().ok()?;
-        let mount_point = unescape_mount_path(fields.nth(3)?);
-        let is_shared = fields.skip(1).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"));
-        Some(Self { id: mount_id, point: mount_point, is_shared })
-    }
 }
 
 /// Adds the container's mounts to their peer groups, and returns warnings. The caller must be in the container's root,
@@ -190,28 +171,4 @@ fn join_host_peer_group(peer: &Peer) -> io::Result<()> {
     // Only a mount that is in no peer group can join one.
     mount(None::<&str>, descriptor_path(&mount_fd).as_str(), None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
     mount_api::join_peer_group(mount_fd.as_fd(), peer.of_host.as_fd())
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn mountinfo_parser_detects_shared_mounts() {
-        let entry = |line: &str| MountInfoEntry::parse(line).unwrap();
-        let expected = |id, point: &str, is_shared| MountInfoEntry { id, point: point.to_owned(), is_shared };
-        assert_eq!(entry("36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"), expected(36, "/a b", true));
-        assert_eq!(entry("37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), expected(37, "/a", false));
-        assert_eq!(entry("38 35 98:0 / /a rw - ext4 /dev/x rw"), expected(38, "/a", false));
-        assert_eq!(MountInfoEntry::parse("x"), None);
-    }
-
-    #[test]
-    fn mount_id_of_open_file_matches_mountinfo() {
-        let id = mount_id(fs::File::open("/proc/self/status").unwrap()).unwrap();
-        let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-        let found = table.lines().filter_map(MountInfoEntry::parse).find(|entry| entry.id == id);
-        assert_eq!(found.unwrap().point, "/proc");
-    }
 }

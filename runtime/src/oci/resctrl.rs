@@ -6,10 +6,9 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use oci_spec::runtime::{Linux, LinuxIntelRdt};
-use skep_common::files::FileError;
+use skep_common::files::{FileError, read_mount_table};
 
 use super::error::{Error, Result};
-use crate::kernel::cgroup::unescape_mount_path;
 
 /// The resctrl group that an OCI bundle requests.
 #[derive(Debug)]
@@ -64,13 +63,10 @@ fn requested_group(id: &str, linux: &Linux) -> Result<Option<Group>> {
     let Some(rdt_spec) = linux.intel_rdt().as_ref().filter(|rdt_spec| **rdt_spec != LinuxIntelRdt::default()) else {
         return Ok(None);
     };
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").map_err(file_error("read", "/proc/self/mountinfo"))?;
-    let mount_point =
-        mountinfo.lines().find(|line| line.contains(" - resctrl ")).and_then(|line| line.split(' ').nth(4));
-    let Some(root) = mount_point else {
+    let Some(resctrl) = read_mount_table("/proc/self")?.into_iter().find(|entry| entry.fs_type == "resctrl") else {
         return Err(Error::NotSupported("linux.intelRdt on a host without a mounted resctrl file system".to_owned()));
     };
-    Group::from_spec(id, rdt_spec, Path::new(&unescape_mount_path(root))).map(Some)
+    Group::from_spec(id, rdt_spec, &resctrl.point).map(Some)
 }
 
 fn file_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Error {

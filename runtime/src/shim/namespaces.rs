@@ -7,14 +7,14 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, fstatfs, statfs};
+use skep_common::files::{MountEntry, read_mount_table};
 use skep_net::NetPaths;
 
-use crate::kernel::cgroup::unescape_mount_path;
 use crate::records::roots::{Roots, SHARED_MEMORY};
 
 /// Unmounts every bind-mounted namespace except `keep_netns`, and all volumes and shared memory outside the directories in `used_paths`.
@@ -27,16 +27,17 @@ pub(super) fn unmount_other_containers_mounts<'a>(
     if let Err(error) = release_netns_directory(keep_netns, &netns_dir) {
         tracing::warn!(%error, "cannot remount the container's network namespace");
     }
-    let mountinfo = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let mountinfo = String::from_utf8_lossy(&mountinfo);
+    let mounts = read_mount_table("/proc/self").unwrap_or_default();
     // Paths in the mount table contain no symbolic links.
     let resolve_path = |path: &Path| std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let (keep_netns, used_paths) = (keep_netns.map(resolve_path), used_paths.map(resolve_path).collect::<Vec<_>>());
     let (volumes, containers) = (resolve_path(&roots.volumes()), resolve_path(&roots.container_run_root()));
     let is_used = |path: &Path| used_paths.iter().any(|used_path| path.starts_with(used_path));
-    for path in releasable_mounts(&mountinfo, &volumes, &containers)
-        .filter(|path| Some(path) != keep_netns.as_ref() && !is_used(path))
+    for path in mounts.into_iter().filter(|entry| is_releasable(entry, &volumes, &containers)).map(|entry| entry.point)
     {
+        if Some(&path) == keep_netns.as_ref() || is_used(&path) {
+            continue;
+        }
         if let Err(errno) = umount2(&path, MntFlags::MNT_DETACH) {
             tracing::debug!(path = %path.display(), %errno, "cannot unmount another container's mount");
         }
@@ -81,20 +82,11 @@ fn bind_mount_namespace_file(namespace: &File, path: &Path) -> io::Result<()> {
     Ok(mount(Some(fd_path.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-/// Parses proc_pid_mountinfo(5) and returns the mount points below `volumes`, those of shared memory below `containers_dir`, and those of
-/// nsfs mounts.
-fn releasable_mounts<'a>(
-    mountinfo: &'a str,
-    volumes: &'a Path,
-    containers_dir: &'a Path,
-) -> impl Iterator<Item = PathBuf> + 'a {
-    mountinfo.lines().filter_map(move |line| {
-        let (mount_fields, fs_fields) = line.split_once(" - ")?;
-        let path = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
-        let is_volume = path != volumes && path.starts_with(volumes);
-        let is_shared_memory = path.starts_with(containers_dir) && path.ends_with(SHARED_MEMORY);
-        (fs_fields.starts_with("nsfs ") || is_volume || is_shared_memory).then_some(path)
-    })
+/// Whether a mount is below `volumes`, is shared memory below `containers_dir`, or is a namespace.
+fn is_releasable(entry: &MountEntry, volumes: &Path, containers_dir: &Path) -> bool {
+    let is_volume = entry.point != volumes && entry.point.starts_with(volumes);
+    let is_shared_memory = entry.point.starts_with(containers_dir) && entry.point.ends_with(SHARED_MEMORY);
+    entry.fs_type == "nsfs" || is_volume || is_shared_memory
 }
 
 #[cfg(test)]
@@ -110,8 +102,10 @@ mod tests {
                      93 92 0:9 / /volumes/v/_data rw - tmpfs tmpfs rw\n\
                      94 22 0:10 / /run/c/a/shm rw - tmpfs shm rw\n\
                      95 22 0:11 / /run/c/a/rootfs rw - overlay overlay rw\n";
-        let found: Vec<PathBuf> = releasable_mounts(table, Path::new("/volumes"), Path::new("/run/c")).collect();
+        let mounts = table.lines().filter_map(|line| MountEntry::parse(line.as_bytes()));
+        let releasable = mounts.filter(|entry| is_releasable(entry, Path::new("/volumes"), Path::new("/run/c")));
+        let found: Vec<_> = releasable.map(|entry| entry.point).collect();
         let expected = ["/run/skep/netns/a b", "/run/skep/netns/c", "/volumes/v/_data", "/run/c/a/shm"];
-        assert_eq!(found, expected.map(PathBuf::from));
+        assert_eq!(found, expected.map(Path::new));
     }
 }

@@ -22,7 +22,9 @@ pub use cache::Cache;
 pub use json::{load, load_all, store, store_if_changed, store_with_reserve};
 pub use list::files_with_extension;
 pub use lock::FileLock;
-pub use mounts::{mount_id, mounts_in_tree, open_unless_mounted, unescape_mount_path};
+pub use mounts::{
+    MountEntry, THIS_THREAD, mount_id, mounts_in_tree, open_unless_mounted, read_mount_table, unescape_mount_path,
+};
 pub use remove::{check_no_mounts_at, remove_tree, remove_tree_at};
 pub use replace::{Durability, replace, replace_by, replace_with_reserve, reserve, sync_directory};
 pub use size::{DirectorySize, directory_size};

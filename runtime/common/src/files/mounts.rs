@@ -1,4 +1,5 @@
-//! Finds the mounts in a directory tree. Device numbers cannot: a bind mount shares its file system's, and a btrfs subvolume has another.
+//! Reads the mount table, and finds the mounts in a directory tree. Device numbers cannot do that: a bind mount shares its file system's,
+//! and a btrfs subvolume has another.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -12,8 +13,54 @@ use nix::sys::stat::Mode;
 
 use super::{FileError, parent_of};
 
-const MOUNT_TABLE: &str = "/proc/thread-self/mountinfo";
+/// The calling thread's directory in /proc. A thread can have a mount namespace of its own.
+pub const THIS_THREAD: &str = "/proc/thread-self";
 const ENTRY_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
+
+/// A line of proc_pid_mountinfo(5).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountEntry {
+    /// The ID that [`mount_id`] returns for the mount's files.
+    pub id: u64,
+    /// The ID of the mount that contains the mount point.
+    pub parent_id: u64,
+    /// The mount point.
+    pub point: PathBuf,
+    /// Whether the mount is in a peer group.
+    pub is_shared: bool,
+    /// The file system's type.
+    pub fs_type: String,
+    /// The file system's options, separated by commas.
+    pub fs_options: String,
+}
+
+impl MountEntry {
+    /// Parses a line. It is bytes, because a mount point need not be UTF-8.
+    pub fn parse(line: &[u8]) -> Option<Self> {
+        let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+        let [id, parent_id, _, _, point, _, rest @ ..] = fields.as_slice() else { return None };
+        let (tags, rest) = rest.split_at(rest.iter().position(|field| *field == b"-")?);
+        let [_, fs_type, _, fs_options, ..] = rest else { return None };
+        Some(Self {
+            id: str::from_utf8(id).ok()?.parse().ok()?,
+            parent_id: str::from_utf8(parent_id).ok()?.parse().ok()?,
+            point: unescape_mount_path(point),
+            is_shared: tags.iter().any(|tag| tag.starts_with(b"shared:")),
+            fs_type: String::from_utf8_lossy(fs_type).into_owned(),
+            fs_options: String::from_utf8_lossy(fs_options).into_owned(),
+        })
+    }
+}
+
+/// The mounts of the process or thread with this directory in /proc.
+///
+/// # Errors
+/// The mount table cannot be read.
+pub fn read_mount_table(proc_dir: impl AsRef<Path>) -> Result<Vec<MountEntry>, FileError> {
+    let path = proc_dir.as_ref().join("mountinfo");
+    let table = fs::read(&path).map_err(FileError::context("read", &path))?;
+    Ok(table.split(|byte| *byte == b'\n').filter_map(MountEntry::parse).collect())
+}
 
 /// Opens an entry of `directory` with `O_PATH`, without following a symbolic link. Returns `None` if it is a mount point.
 ///
@@ -59,10 +106,8 @@ pub fn mounts_in_tree(path: &Path) -> Result<Vec<PathBuf>, FileError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         resolved_path => resolved_path.map_err(FileError::context("resolve", path))?,
     };
-    // Read the mount table as bytes, so that one mount point that is not UTF-8 does not make the whole table unreadable.
-    let mount_table = fs::read(MOUNT_TABLE).map_err(FileError::context("read", MOUNT_TABLE))?;
-    let fields = mount_table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    Ok(fields.map(unescape_mount_path).filter(|mount_point| mount_point.starts_with(&root)).collect())
+    let mount_points = read_mount_table(THIS_THREAD)?.into_iter().map(|mount| mount.point);
+    Ok(mount_points.filter(|mount_point| mount_point.starts_with(&root)).collect())
 }
 
 /// Decodes the octal escapes of a path in the mount table.
@@ -76,4 +121,42 @@ pub fn unescape_mount_path(mut field: &[u8]) -> PathBuf {
         field = if escaped_byte.is_some() { &rest[3..] } else { rest };
     }
     OsString::from_vec(bytes).into()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mountinfo_parser_detects_shared_mounts() {
+        let entry = |line: &[u8]| MountEntry::parse(line).map(|entry| (entry.id, entry.point, entry.is_shared));
+        assert_eq!(
+            entry(b"36 35 98:0 /x /a\\040b rw shared:1 master:2 - ext4 /dev/x rw"),
+            Some((36, "/a b".into(), true))
+        );
+        assert_eq!(entry(b"37 35 98:0 / /a rw master:2 - ext4 shared:1 rw"), Some((37, "/a".into(), false)));
+        assert_eq!(entry(b"38 35 98:0 / /a rw - ext4 /dev/x rw"), Some((38, "/a".into(), false)));
+        assert_eq!(entry(b"x"), None);
+    }
+
+    #[test]
+    fn mount_may_have_no_source_and_a_mount_point_that_is_not_utf8() {
+        let entry = MountEntry::parse(b"38 35 0:9 / /\xfc rw - tmpfs  rw,size=4k").unwrap();
+        assert_eq!(entry.point.into_os_string().into_vec(), b"/\xfc");
+        assert_eq!((entry.parent_id, &*entry.fs_type, &*entry.fs_options), (35, "tmpfs", "rw,size=4k"));
+    }
+
+    #[test]
+    fn mount_id_of_open_file_matches_mountinfo() {
+        let id = mount_id(fs::File::open("/proc/self/status").unwrap()).unwrap();
+        let found = read_mount_table(THIS_THREAD).unwrap().into_iter().find(|entry| entry.id == id);
+        assert_eq!(found.unwrap().point, Path::new("/proc"));
+    }
+
+    #[test]
+    fn octal_escapes_in_mount_points_are_decoded() {
+        assert_eq!(unescape_mount_path(b"/a\\040b\\134c"), Path::new("/a b\\c"));
+        assert_eq!(unescape_mount_path(b"/trailing\\04"), Path::new("/trailing\\04"));
+    }
 }

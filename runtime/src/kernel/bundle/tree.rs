@@ -17,8 +17,9 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::stat::{Mode, SFlag, fstat};
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{chdir, chroot, fchdir, pivot_root};
+use skep_common::files::{THIS_THREAD, read_mount_table};
 
-use super::super::cgroup::{Paths, unescape_mount_path};
+use super::super::cgroup::Paths;
 use super::super::copy_tree;
 use super::super::error::ProcessError;
 use super::super::mounts::{
@@ -318,18 +319,10 @@ fn prepare_root(bundle: &Bundle) -> io::Result<(Root, OwnedFd)> {
 
 /// The mount point of the file system containing a path, if that mount has shared propagation.
 fn find_shared_parent_mount(path: &Path) -> Option<String> {
-    let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo").ok()?;
-    let mounts = mountinfo.lines().filter_map(|line| {
-        let fields: Vec<&str> = line.split(' ').collect();
-        let has_shared_propagation =
-            fields.iter().skip(6).take_while(|field| **field != "-").any(|field| field.starts_with("shared:"));
-        Some((unescape_mount_path(fields.get(4)?), has_shared_propagation))
-    });
+    let mounts = read_mount_table(THIS_THREAD).ok()?.into_iter().filter(|entry| path.starts_with(&entry.point));
     // Of several mounts stacked on one point, the last is the visible one.
-    let (mount_point, has_shared_propagation) = mounts
-        .filter(|(mount_path, _)| path.starts_with(mount_path))
-        .max_by_key(|(mount_path, _)| Path::new(mount_path).components().count())?;
-    has_shared_propagation.then_some(mount_point)
+    let parent = mounts.max_by_key(|entry| entry.point.components().count())?;
+    parent.is_shared.then(|| parent.point.display().to_string())
 }
 
 /// Makes the bundle's rootfs this process's root, and detaches the host's.
@@ -380,13 +373,11 @@ fn pivot_root_into(rootfs: &Path) -> io::Result<()> {
 /// Moves the rootfs onto `/` and calls `chroot`, for hosts where `pivot_root` is impossible. The old root stays mounted underneath, so its
 /// `/proc` and `/sys` are removed first: they would let a user namespace mount new ones.
 fn move_root_and_chroot(rootfs: &Path) -> io::Result<()> {
-    let mountinfo = fs::read_to_string("/proc/thread-self/mountinfo")?;
-    for line in mountinfo.lines() {
-        let fs_type = line.split(" - ").nth(1).and_then(|rest| rest.split(' ').next());
-        let mount_point = unescape_mount_path(line.split(' ').nth(4).unwrap_or_default());
-        if !matches!(fs_type, Some("proc" | "sysfs")) || Path::new(&mount_point).starts_with(rootfs) {
+    for entry in read_mount_table(THIS_THREAD).map_err(|error| error.source)? {
+        if !matches!(entry.fs_type.as_str(), "proc" | "sysfs") || entry.point.starts_with(rootfs) {
             continue;
         }
+        let mount_point = entry.point.display().to_string();
         mount_trusted_path(None, &mount_point, None, MsFlags::MS_SLAVE | MsFlags::MS_REC, "")?;
         if umount2(mount_point.as_str(), MntFlags::MNT_DETACH).is_err() {
             mount_trusted_path(Some("tmpfs"), &mount_point, Some("tmpfs"), MsFlags::empty(), "")?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use nix::unistd::{AccessFlags, access};
+use skep_common::files::MountEntry;
 use skep_common::id_map::in_user_namespace;
 
 use super::{KernelError, Result, cgroup_error, systemd};
@@ -174,7 +175,7 @@ fn find_delegated_subtree(
 fn read_hierarchies(mountinfo: impl BufRead, expected_count: usize) -> io::Result<Vec<Hierarchy>> {
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for line in mountinfo.split(b'\n') {
-        let Some(hierarchy) = parse_mountinfo_line(&String::from_utf8_lossy(&line?)) else { continue };
+        let Some(hierarchy) = MountEntry::parse(&line?).and_then(hierarchy_of_mount) else { continue };
         let is_duplicate = |known_hierarchy: &Hierarchy| {
             known_hierarchy.unified == hierarchy.unified
                 && known_hierarchy.controllers == hierarchy.controllers
@@ -190,27 +191,21 @@ fn read_hierarchies(mountinfo: impl BufRead, expected_count: usize) -> io::Resul
     Ok(hierarchies)
 }
 
-/// Parses a line of proc_pid_mountinfo(5) into a hierarchy.
-fn parse_mountinfo_line(line: &str) -> Option<Hierarchy> {
-    let (mount_fields, fs_fields) = line.split_once(" - ")?;
-    let mut fs_fields = fs_fields.split(' ');
-    let fs_type = fs_fields.next().filter(|fs_type| matches!(*fs_type, "cgroup" | "cgroup2"))?;
-    let mount_point = PathBuf::from(unescape_mount_path(mount_fields.split(' ').nth(4)?));
-    let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
+/// The hierarchy that a mount shows, if it is a cgroup file system at the usual place.
+fn hierarchy_of_mount(entry: MountEntry) -> Option<Hierarchy> {
+    if !matches!(entry.fs_type.as_str(), "cgroup" | "cgroup2") || !entry.point.starts_with(ROOT) {
+        return None;
+    }
+    let options: Vec<&str> = entry.fs_options.split(',').collect();
     let supported = V1_CONTROLLERS.iter().filter(|supported| options.contains(supported));
-    mount_point.starts_with(ROOT).then(|| Hierarchy {
-        unified: fs_type == "cgroup2",
+    Some(Hierarchy {
+        unified: entry.fs_type == "cgroup2",
         optional: false,
         controllers: supported.map(|supported| (*supported).to_owned()).collect(),
         name: options.iter().find_map(|option| option.strip_prefix("name=")).map(str::to_owned),
-        directory: mount_point.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
-        base: mount_point,
+        directory: entry.point.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default(),
+        base: entry.point,
     })
-}
-
-/// Decodes the octal escapes that mountinfo uses for whitespace in a mount point.
-pub(crate) fn unescape_mount_path(text: &str) -> String {
-    skep_common::files::unescape_mount_path(text.as_bytes()).to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
@@ -272,11 +267,5 @@ mod tests {
         assert_eq!(top(unified, "0::/user.slice/session-3.scope\n", manager), None);
         assert_eq!(top(unified, "0::/../other\n", ""), None);
         assert_eq!(top(LEGACY, membership, ""), None);
-    }
-
-    #[test]
-    fn octal_escapes_in_mount_points_are_decoded() {
-        assert_eq!(unescape_mount_path("/a\\040b\\134c"), "/a b\\c");
-        assert_eq!(unescape_mount_path("/trailing\\04"), "/trailing\\04");
     }
 }

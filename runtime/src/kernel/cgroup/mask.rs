@@ -4,18 +4,17 @@
 //! Runs after the container's mounts are set up, since they may include the hierarchies. The process must be
 //! single-threaded and have its own mount namespace.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+use skep_common::files::read_mount_table;
 use skep_common::id_map::in_user_namespace;
 
-use super::discover::{
-    CACHED_HIERARCHIES, Hierarchy, ROOT, discover_hierarchies, read_mounted_hierarchies, unescape_mount_path,
-};
+use super::discover::{CACHED_HIERARCHIES, Hierarchy, ROOT, discover_hierarchies, read_mounted_hierarchies};
 use super::{Result, cgroup_error};
 
 /// Hides the real cgroup hierarchies from libcontainer until dropped.
@@ -109,10 +108,8 @@ fn mount_cgroup2_read_only() -> nix::Result<()> {
 
 /// Whether a v1 hierarchy is mounted outside the usual cgroup root.
 fn has_v1_mount_outside_root() -> bool {
-    let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    mountinfo.lines().filter_map(|line| line.split_once(" - cgroup ")).any(|(mount, _)| {
-        mount.split(' ').nth(4).is_some_and(|path| !Path::new(&unescape_mount_path(path)).starts_with(ROOT))
-    })
+    let mounts = read_mount_table("/proc/self").unwrap_or_default();
+    mounts.iter().any(|entry| entry.fs_type == "cgroup" && !entry.point.starts_with(ROOT))
 }
 
 /// Unmounts the hierarchies in this mount namespace.

@@ -37,7 +37,7 @@ use crate::error_chain::DisplayChain;
 
 pub(crate) use self::mask::CgroupMask;
 pub(crate) use devices::{Rule, default_rules, stat_device_node};
-pub(crate) use discover::{Hierarchy, Layout, discover_hierarchies, unescape_mount_path};
+pub(crate) use discover::{Hierarchy, Layout, discover_hierarchies};
 pub use stats::{BlockTraffic, Stats, Usage};
 pub use systemd::leave_callers_unit;
 

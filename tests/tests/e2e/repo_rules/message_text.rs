@@ -63,8 +63,6 @@ const NO_MESSAGES: &[(&str, usize)] = &[
     ("cli/src/remote/server.rs", 1),
     ("cluster/src/backup/key_file.rs", 2),
     ("image/src/policy/signature.rs", 1),
-    ("runtime/src/kernel/cgroup/mask.rs", 1),
-    ("runtime/src/oci/resctrl.rs", 1),
     ("runtime/src/oci/resources.rs", 1),
 ];
 
