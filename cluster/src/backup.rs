@@ -57,7 +57,7 @@ fn corrupt_error(reason: &str) -> Error {
 }
 
 fn sha256_hex(ciphertext: &[u8]) -> String {
-    digest(&SHA256, ciphertext).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA256, ciphertext))
 }
 
 fn parse_snapshot_key(bytes: &[u8]) -> Result<DiskKey, Error> {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_cluster::api::GetTaskRequest;
 use skep_cluster::model::Task;
 use skep_runtime::log_attributes;
@@ -27,13 +28,8 @@ pub fn escaped(details: &LogDetails) -> LogDetails {
 
 /// Escapes a URL query component as Go does.
 fn url_query_escape(text: &str) -> String {
-    let escaped_bytes = text.bytes().map(|byte| match byte {
-        b' ' => "+".to_owned(),
-        b'-' | b'_' | b'.' | b'~' => char::from(byte).to_string(),
-        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    });
-    escaped_bytes.collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b' ').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string().replace(' ', "+")
 }
 
 impl Swarm {

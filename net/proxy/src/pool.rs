@@ -162,7 +162,7 @@ impl Lease {
 impl Backend {
     pub(crate) fn new(id: &str, address: SocketAddr, transport: Transport) -> Arc<Self> {
         let digest = ring::digest::digest(&ring::digest::SHA256, id.as_bytes());
-        let sticky_cookie = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        let sticky_cookie = hex::encode(&digest.as_ref()[..8]);
         let (outcomes, pool) = Default::default();
         Arc::new(Self { id: id.into(), address, cookie: sticky_cookie, outcomes, transport, pool })
     }

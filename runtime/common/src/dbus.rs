@@ -254,7 +254,7 @@ impl Bus {
     /// Authenticates with `AUTH EXTERNAL`; the kernel vouches for the uid.
     fn authenticate(mut stream: UnixStream, uid: u32, timeout: Duration) -> io::Result<Self> {
         stream.set_read_timeout(Some(timeout))?;
-        let uid: String = uid.to_string().bytes().map(|digit| format!("{digit:02x}")).collect();
+        let uid = hex::encode(uid.to_string());
         // Send `AUTH` and `BEGIN` together, so that both have been read when the reply arrives: systemd misses a short call that it reads
         // together with `BEGIN`.
         stream.write_all(format!("\0AUTH EXTERNAL {uid}\r\nBEGIN\r\n").as_bytes())?;

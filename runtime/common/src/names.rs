@@ -116,7 +116,7 @@ pub fn is_cdi_device(text: &str) -> bool {
 pub fn random_id() -> String {
     loop {
         let bytes: [u8; ID_LENGTH / 2] = rand::random();
-        let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(bytes);
         // As in Docker, avoid all-digit short IDs, which would be read as numbers when used as host names.
         if !short_id(&id).bytes().all(|byte| byte.is_ascii_digit()) {
             return id;

@@ -105,7 +105,7 @@ fn send_image(
     let config = archive::send_layers(stream, export_process.take_output()?, &image.diff_ids, missing_layers)
         .with_context(|| format!("cannot export {name} from {}", builder.name()))?;
     export_process.finish()?;
-    let digest = Sha256::digest(&config).iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"));
+    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&config)));
     ensure!(
         image.expected_config.as_ref().is_none_or(|expected_digest| *expected_digest == digest),
         "{name} is no longer the image that was built: another build has moved the tag, so deploy again"

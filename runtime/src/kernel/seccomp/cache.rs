@@ -29,8 +29,7 @@ pub(super) fn filter_cache_key(profile: &str, capability_set: u64) -> String {
         hasher.update(part);
     }
     hasher.update(capability_set.to_le_bytes());
-    let digest = hasher.finalize();
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hasher.finalize())
 }
 
 /// The cached seccomp filter, if it exists and is complete.

@@ -87,8 +87,7 @@ pub(super) fn append_header(pack: &mut Vec<u8>, blobs: &[Blob], cipher: &Cipher)
         header.extend(blob.length.to_le_bytes());
         header.extend(blob.uncompressed_length.iter().flat_map(|length| length.get().to_le_bytes()));
         // `Id` does not expose its bytes.
-        let hex = blob.id.to_hex();
-        header.extend((0..64).step_by(2).filter_map(|at| u8::from_str_radix(&hex.as_str()[at..at + 2], 16).ok()));
+        header.extend(hex::decode(blob.id.to_hex().as_str()).unwrap_or_default());
     }
     let header = cipher.encrypt(&header)?;
     pack.extend(&header);

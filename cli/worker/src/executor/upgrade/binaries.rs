@@ -107,5 +107,5 @@ pub(super) fn sha256_of(path: &Path) -> Result<String> {
 }
 
 pub(in crate::executor) fn finalize_hex_digest(hasher: Sha256) -> String {
-    hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hasher.finalize())
 }
