@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::Chars;
 
 use anyhow::{Context, Result, ensure};
-use skep_common::input::{NotText, read_text_lossy};
+use skep_common::input::{self, NotText};
 use skep_runtime::Roots;
 
 pub(crate) const FILE: &str = "/etc/skep/skep.env";
@@ -61,13 +61,13 @@ fn load() -> Result<BTreeMap<String, String>> {
     if !is_host_root() {
         return Ok(BTreeMap::new());
     }
-    let text = match read_text_lossy(FILE) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+    let bytes = match input::read_file(FILE) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read_result => read_result.with_context(|| format!("cannot read {FILE}"))?,
     };
-    // No variable can hold a NUL.
-    ensure!(!text.contains('\0'), "cannot read {FILE}: {NotText}");
-    Ok(parse(&text))
+    // systemd reads the same file, and accepts no NUL byte, so no UTF-16 either.
+    ensure!(!bytes.contains(&0), "cannot read {FILE}: {NotText}");
+    Ok(parse(&input::decode_lossy(&bytes).0))
 }
 
 /// Parses an environment file. The last assignment to a name wins, and lines without `=` are ignored.

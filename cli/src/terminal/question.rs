@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::os::fd::AsFd;
 
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+use skep_common::input;
 
 use crate::format::printable;
 
@@ -45,6 +46,5 @@ fn read_line(terminal: impl AsFd) -> io::Result<String> {
     let mut line = vec![0; LINE_BYTES_MAX];
     let length = rustix::io::read(terminal, line.as_mut_slice())?;
     line.truncate(length);
-    let line = String::from_utf8(line).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-8"))?;
-    Ok(line.trim_end_matches(['\n', '\r']).to_owned())
+    Ok(input::decode(&line)?.trim_end_matches(['\n', '\r']).to_owned())
 }

@@ -107,10 +107,8 @@ impl BuildInputs {
         let dockerfile_path = dockerfile_path
             .ok_or_else(|| Error::bad_argument(format!("there is no Dockerfile at {file}: correct --file")))?;
         let name = dockerfile_path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mut contents_by_name = BTreeMap::from([(
-            name.clone(),
-            input::read_file(dockerfile_path).map_err(Error::file("read", dockerfile_path))?,
-        )]);
+        let dockerfile = input::read_file(dockerfile_path).map_err(Error::file("read", dockerfile_path))?;
+        let mut contents_by_name = BTreeMap::from([(name.clone(), dockerfile)]);
         // Send only the Dockerfile and its ignore file, not the rest of their directory.
         let ignore_file = format!("{name}.dockerignore");
         let path = dockerfile_path.with_file_name(&ignore_file);

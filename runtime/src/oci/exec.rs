@@ -156,7 +156,7 @@ fn inherited_stdio_or_terminal(terminal: bool) -> Result<Stdio> {
 fn read_process_file(path: &PathBuf) -> Result<Process> {
     let read_error = |source: io::Error| Error::Unreadable { path: path.clone(), source };
     let text = input::read_text(path).map_err(read_error)?;
-    parse_spec_document(text.as_bytes(), "/scheduler/flags").map_err(|error| read_error(error.into()))
+    parse_spec_document(&text, "/scheduler/flags").map_err(|error| read_error(error.into()))
 }
 
 /// The container's process spec, overridden by the exec options.

@@ -48,7 +48,7 @@ pub(super) fn load_config_json(bundle_dir: &Path) -> Result<Spec> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(Error::NoSpecification(path)),
         Err(source) => return Err(Error::Unreadable { path, source }),
     };
-    let specification: Spec = parse_spec_document(text.as_bytes(), "/process/scheduler/flags")
+    let specification: Spec = parse_spec_document(&text, "/process/scheduler/flags")
         .map_err(|error| Error::Unreadable { path, source: error.into() })?;
     let version = specification.version();
     if version.split('.').next() != Some("1") || version.split('.').count() < 3 {
@@ -59,11 +59,11 @@ pub(super) fn load_config_json(bundle_dir: &Path) -> Result<Spec> {
 
 /// Parses a specification document that has scheduler flags at the JSON pointer `flags_pointer`. If parsing fails, it is retried with two
 /// of those flags renamed, because the target types spell them differently.
-pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags_pointer: &str) -> serde_json::Result<T> {
+pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &str, flags_pointer: &str) -> serde_json::Result<T> {
     const NAMES: [(&str, &str); 2] =
         [("SCHED_FLAG_RESET_ON_FORK", "SCHED_RESET_ON_FORK"), ("SCHED_FLAG_DL_OVERRUN", "SCHED_FLAG_D_L_OVERRUN")];
     let parse_with_renamed_flags = |parse_error: serde_json::Error| {
-        let mut document: Value = serde_json::from_slice(text)?;
+        let mut document: Value = serde_json::from_str(text)?;
         let mut is_renamed = false;
         for flag in document.pointer_mut(flags_pointer).and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some((_, replacement)) = NAMES.iter().find(|(name, _)| flag.as_str() == Some(*name)) {
@@ -72,7 +72,7 @@ pub(super) fn parse_spec_document<T: DeserializeOwned>(text: &[u8], flags_pointe
         }
         if is_renamed { serde_json::from_value(document) } else { Err(parse_error) }
     };
-    serde_json::from_slice(text).or_else(parse_with_renamed_flags)
+    serde_json::from_str(text).or_else(parse_with_renamed_flags)
 }
 
 /// Options of `create` that are not part of the OCI bundle.

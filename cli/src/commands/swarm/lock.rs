@@ -1,14 +1,18 @@
 //! `swarm unlock` and `swarm unlock-key`.
 
-use std::io::{BufRead, IsTerminal};
+use std::io::{BufRead, IsTerminal, Read};
 
 use anyhow::{Context as _, Result};
+use skep_common::input;
 
 use super::agent_launch_settings;
 use crate::args::swarm::UnlockKey;
 use crate::context::{self, Node};
 use crate::format::output;
 use crate::terminal;
+
+/// A longer line is cut off, and then refused as a wrong key.
+const KEY_LINE_BYTES_MAX: u64 = 4096;
 
 pub(super) fn unlock_swarm(node: &Node) -> Result<i32> {
     let agent_settings = agent_launch_settings(node)?;
@@ -24,9 +28,9 @@ pub(super) fn read_unlock_key() -> Result<String> {
     if stdin.is_terminal() {
         return terminal::prompt_for_line("Enter unlock key: ", true).context("cannot read the unlock key");
     }
-    let mut line = String::new();
-    stdin.lock().read_line(&mut line).context("cannot read the unlock key")?;
-    Ok(line.trim().to_owned())
+    let mut line = Vec::new();
+    stdin.lock().take(KEY_LINE_BYTES_MAX).read_until(b'\n', &mut line).context("cannot read the unlock key")?;
+    Ok(input::decode(&line).context("cannot read the unlock key")?.trim().to_owned())
 }
 
 pub(super) fn show_or_rotate_unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {

@@ -126,8 +126,9 @@ fn executor_trait_is_implemented_only_in_the_worker_crate() {
 /// `make test-all PART=macos` compiles the client. This finds the usual mistakes without that toolchain.
 #[test]
 fn client_crates_have_no_linux_only_dependencies() {
-    let portable = "anyhow base64 bcrypt encoding_rs flate2 gotmpl hex http idna imbl ipnet md-5 rand regex ring rustix saphyr-parser serde \
-                    serde_json sha2 signal-hook skep-common skep-compose skep-routes strsim subtle tar tempfile thiserror yaml_serde";
+    let portable = "anyhow base64 bcrypt encoding_rs flate2 gotmpl hex http idna imbl ipnet md-5 rand regex ring rustix \
+                    saphyr-parser serde serde_json sha2 signal-hook skep-common skep-compose skep-routes strsim subtle tar \
+                    tempfile thiserror yaml_serde";
     let common = read("runtime/common/src/lib.rs");
     let gated =
         common.split("#[cfg(target_os = \"linux\")]\npub mod ").skip(1).filter_map(|rest| rest.split(';').next());
