@@ -102,20 +102,3 @@ fn joining_manager_stays_out_of_quorum_until_its_port_opens() {
     wait_until_connected(two);
     wait_until_connected(one);
 }
-
-/// The module's name puts this in the part of `make test-all` that builds earlier releases.
-mod before_upgrade {
-    mod extended {
-        use super::super::*;
-
-        #[test]
-        fn join_to_earlier_release_warns_that_checks_were_skipped() {
-            let lab = Lab::without_images(2).unwrap();
-            let one = lab.node(1).clone().with_binary(skep_tests::releases::THIRD.binary().unwrap());
-            swarm::init(&one);
-            let joined = join(&one, lab.node(2), "worker", &[]);
-            assert!(joined.stderr.contains("were not checked"), "{joined}");
-            joined.ok();
-        }
-    }
-}

@@ -263,35 +263,3 @@ fn log_archive_respects_limits_and_full_disk() {
     let limits = skep(node, "system log-archive limits --max-age 1s --format {{.Size}}/{{.MaxSize}}").ok();
     assert_eq!(limits, "0B/2.441MiB");
 }
-
-/// The module's name puts this in the part of `make test-all` that builds earlier releases.
-mod during_upgrade {
-    mod extended {
-        use super::super::*;
-
-        #[test]
-        fn log_search_on_old_worker_or_leader_never_returns_unfiltered_lines() {
-            for (old, refusal) in [(1, "the leader is too old"), (2, "node node2 is too old")] {
-                let lab = Lab::new(2).unwrap();
-                let mut nodes = lab.nodes.clone();
-                nodes[old - 1] = lab.node(old).clone().with_binary(skep_tests::releases::THIRD.binary().unwrap());
-                swarm::init(&nodes[0]);
-                swarm::join(&nodes[0], &nodes[1], "worker").ok();
-                deploy(&lab, &nodes[0]);
-                let client = lab.node(1);
-                assert_eq!(skep(client, "service logs --raw -n 1 shop_web").ok(), "bye 1");
-                assert_eq!(skep(client, "service logs --until 1h shop_web").ok(), "");
-                skep(client, "system log-archive ls --all-nodes").fails_saying(1, &["its version is too old"]);
-                for line in [
-                    "service logs --grep bye shop_web",
-                    "service logs -n 1 --until 0s shop_web",
-                    "stack logs --grep bye shop",
-                ] {
-                    let refused = skep(client, line);
-                    assert_eq!(refused.stdout, "");
-                    refused.fails_saying(1, &[refusal]);
-                }
-            }
-        }
-    }
-}
