@@ -1,7 +1,11 @@
 //! Releases for the upgrade tests: the earlier ones and the data that they leave, and release directories of the binary under test.
 
+mod acme;
 mod history;
+mod listings;
 mod routes_and_backups;
+mod states;
+pub mod three_managers;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -11,7 +15,9 @@ use anyhow::{Result, ensure};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+use crate::images::layer::{LayerBuilder, Packing};
 use crate::images::tutorial::busybox_program;
+use crate::images::{Format, Image};
 use crate::lab::Node;
 use crate::program::tool;
 use crate::{skep, swarm, wait_until};
@@ -23,12 +29,14 @@ pub struct Earlier {
     pub commit: &'static str,
     /// The version that the release reports.
     pub version: &'static str,
-    /// Whether the release supports secrets and stacks.
+    /// Whether the release supports secrets, stacks and volume affinity.
     pub has_stacks: bool,
     /// Whether the release supports HTTP routes and backups.
     pub has_routes_and_backups: bool,
     /// Whether the release stores stack releases, alerts, logs of removed tasks, task reasons, data IDs and backup checks.
     pub has_history: bool,
+    /// Whether its data has every other kind of stored object too, such as configs, ACME accounts, and unfinished updates and releases.
+    pub has_every_object: bool,
 }
 
 /// The first format.
@@ -38,6 +46,7 @@ pub const FIRST: Earlier = Earlier {
     has_stacks: false,
     has_routes_and_backups: false,
     has_history: false,
+    has_every_object: false,
 };
 /// Release 0.1.0.
 pub const SECOND: Earlier = Earlier {
@@ -46,6 +55,7 @@ pub const SECOND: Earlier = Earlier {
     has_stacks: true,
     has_routes_and_backups: false,
     has_history: false,
+    has_every_object: false,
 };
 /// Release 0.2.0.
 pub const THIRD: Earlier = Earlier {
@@ -54,16 +64,21 @@ pub const THIRD: Earlier = Earlier {
     has_stacks: true,
     has_routes_and_backups: true,
     has_history: false,
+    has_every_object: false,
 };
 /// The preview of 0.3.0, which also reports version 0.2.0.
 pub const FOURTH: Earlier = Earlier { commit: "28c5d20d", has_history: true, ..THIRD };
+/// Release 0.3.0.
+pub const FIFTH: Earlier = Earlier { commit: "b2828aa4", version: "0.3.0", has_every_object: true, ..FOURTH };
 /// All of them, oldest first.
-pub const ALL: [Earlier; 4] = [FIRST, SECOND, THIRD, FOURTH];
+pub const ALL: [Earlier; 5] = [FIRST, SECOND, THIRD, FOURTH, FIFTH];
+/// The only earlier release whose processes work together with those of this build.
+pub const PREVIOUS: Earlier = FIFTH;
 
 /// The image of [`Earlier::populate`]. It has no programs, so that a fixture is small: containers mount the machine's busybox.
 pub const IMAGE: &str = "stored:1";
-/// A fixture's swarm advertises this address, which every node of every lab can be given.
-pub const FIXTURE_ADDRESS: &str = "192.0.2.1";
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
 
 const STACK: &str = "
 services:
@@ -92,7 +107,13 @@ impl Earlier {
     /// The archive of a node's root after [`Self::populate`].
     #[must_use]
     pub fn fixture(self) -> PathBuf {
-        Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures")).join(format!("{}.tar.gz", self.commit))
+        Path::new(FIXTURES).join(format!("{}.tar.gz", self.commit))
+    }
+
+    /// The archive of a lab's `node1/root` to `node3/root` after [`three_managers::populate`].
+    #[must_use]
+    pub fn swarm_fixture(self) -> PathBuf {
+        Path::new(FIXTURES).join(format!("{}-swarm.tar.gz", self.commit))
     }
 
     /// Stores one of each kind of object on `node`, which is a manager called node1.
@@ -103,14 +124,7 @@ impl Earlier {
     /// # Panics
     /// A command fails.
     pub fn populate(self, lab: &crate::Lab, node: &Node) -> Result<()> {
-        use crate::images::layer::{LayerBuilder, Packing};
-        use crate::images::{Format, Image};
-
-        let mut layer = LayerBuilder::default();
-        layer.file("from-image", 0o644, b"image data")?;
-        let layers = [layer.finish(Packing::Gzip)?];
-        lab.push(&Image::build("library/stored", "1", Format::Docker, &layers, &serde_json::json!({}))?)?;
-        let busybox = format!("type=bind,source={},target=/busybox,readonly", busybox_program()?.display());
+        let busybox = push_image(lab)?;
         node.skep(&["network", "create", "--subnet", "172.29.0.0/24", "local"]).ok();
         node.skep(&["network", "create", "-d", "overlay", "overlay"]).ok();
         let script = "echo started; echo run >>/data/runs; echo run >>/runs; exec /busybox sleep 100000";
@@ -131,6 +145,10 @@ impl Earlier {
         if self.has_routes_and_backups {
             routes_and_backups::populate(lab, node, &busybox)?;
         }
+        if self.has_every_object {
+            acme::populate(lab, node, &busybox)?;
+            states::populate(lab, node, &busybox)?;
+        }
         if self.has_history {
             history::populate(lab, node, &busybox)?;
         }
@@ -146,6 +164,22 @@ impl Earlier {
     /// A command fails, or prints something else than the release did.
     pub fn verify_history(self, lab: &crate::Lab, node: &Node) -> Result<()> {
         if self.has_history { history::verify(lab, node) } else { Ok(()) }
+    }
+
+    /// Reads the remaining objects that [`Self::populate`] has stored, and finishes its updates and its stack release. It can be called
+    /// only once.
+    ///
+    /// # Errors
+    /// A file is missing.
+    ///
+    /// # Panics
+    /// A command fails, or prints something else than the release did.
+    pub fn verify_other_objects(self, lab: &crate::Lab, node: &Node) -> Result<()> {
+        if self.has_every_object {
+            acme::verify(lab, node)?;
+            states::verify(lab, node)?;
+        }
+        Ok(())
     }
 
     /// Uses the routes, certificates, backup target and repository that [`Self::populate`] has stored. This adds a
@@ -175,19 +209,42 @@ impl Earlier {
         let details = node.skep(&["inspect", "-f", "{{json .State}}\n{{json .NetworkSettings}}", "box"]).ok();
         assert!(details.contains(r#""IPAddress":"172.29.0."#), "{details}");
         assert!(node.skep(&["volume", "ls", "-q"]).ok().lines().any(|name| name == "data"));
-        let in_task = |service: &str, script: &str, expected: &str| {
-            wait_until(Duration::from_secs(90), &format!("a task of {service}"), || {
-                let name = swarm::containers(node).into_iter().find(|name| name.starts_with(&format!("{service}.")));
-                let read = inside(&name.ok_or("no container")?, script);
-                (read.stdout == expected).then_some(()).ok_or(read.to_string())
-            });
-        };
-        in_task("stored", "/busybox cat /from-image", "image data");
+        wait_in_task(node, "stored", "/busybox cat /from-image", "image data");
         if self.has_stacks {
-            assert_eq!(node.skep(&["stack", "ls", "--format", "{{.Name}}"]).ok(), "shop");
-            in_task("shop_app", "/busybox cat /run/secrets/password", "sesame");
+            let stacks = if self.has_every_object { "gated\nshop" } else { "shop" };
+            assert_eq!(node.skep(&["stack", "ls", "--format", "{{.Name}}"]).ok(), stacks);
+            wait_in_task(node, "shop_app", "/busybox cat /run/secrets/password", "sesame");
         }
     }
+}
+
+/// Runs `script` in a task of `service` on `node` until it prints `expected`.
+#[track_caller]
+fn wait_in_task(node: &Node, service: &str, script: &str, expected: &str) {
+    wait_until(Duration::from_secs(90), &format!("a task of {service} on {}", node.name), || {
+        let name = swarm::containers(node).into_iter().find(|name| name.starts_with(&format!("{service}.")));
+        let read = node.skep(&["exec", &name.ok_or("no container")?, "/busybox", "sh", "-c", script]);
+        (read.stdout == expected).then_some(()).ok_or(read.to_string())
+    });
+}
+
+/// Pushes [`IMAGE`], and returns the mount that gives it its program.
+fn push_image(lab: &crate::Lab) -> Result<String> {
+    let mut layer = LayerBuilder::default();
+    layer.file("from-image", 0o644, b"image data")?;
+    let layers = [layer.finish(Packing::Gzip)?];
+    lab.push(&Image::build("library/stored", "1", Format::Docker, &layers, &serde_json::json!({}))?)?;
+    Ok(format!("type=bind,source={},target=/busybox,readonly", busybox_program()?.display()))
+}
+
+/// Gives `node` the address that it advertises in a fixture's swarm, which is the same in every lab, and returns it.
+///
+/// # Errors
+/// The address cannot be added.
+pub fn add_fixture_address(node: &Node) -> Result<String> {
+    let address = format!("192.0.2.{}", node.address.octets()[3]);
+    node.namespace.tool(&["ip", "address", "add", &format!("{address}/24"), "dev", "eth0"])?;
+    Ok(address)
 }
 
 /// The binary under test with `mark` appended, which changes its checksum and nothing else.

@@ -1,14 +1,14 @@
 //! The stack releases, alerts, kept logs, task reasons, data IDs and backup checks that a release stores for the upgrade tests.
 
 use std::fs;
-use std::time::Duration;
 
 use anyhow::Result;
 
-use super::routes_and_backups::{external_directory, mountpoint, skep, split};
+use super::listings::{self, wait_for_output};
+use super::routes_and_backups::{external_directory, mountpoint, skep, store};
 use super::{IMAGE, STACK};
 use crate::receiver::Receiver;
-use crate::{Lab, Node, swarm, wait_until};
+use crate::{Lab, Node, swarm};
 
 /// Commands, each with a part of the rows of its output that an upgrade must not change.
 const LISTINGS: [(&str, &str); 10] = [
@@ -24,29 +24,6 @@ const LISTINGS: [(&str, &str); 10] = [
     ("volume ps --format {{.ID}},{{.Kind}},{{.State}}", "check,complete"),
 ];
 
-#[track_caller]
-fn wait_for_output(node: &Node, line: &str, is_expected: impl Fn(&str) -> bool) -> String {
-    wait_until(Duration::from_secs(90), line, || {
-        let finished = node.skep(&split(line));
-        if finished.code == 0 && is_expected(&finished.stdout) {
-            Ok(finished.stdout)
-        } else {
-            Err(finished.to_string())
-        }
-    })
-}
-
-fn listings_path(node: &Node) -> String {
-    format!("{}/listings.json", external_directory(node))
-}
-
-fn store_webhook(node: &Node, verb: &str, url: &str) -> Result<()> {
-    let path = node.home.join("url");
-    fs::write(&path, url)?;
-    skep(node, &format!("secret {verb} webhook {}", path.display()));
-    Ok(())
-}
-
 /// `busybox` is the mount that gives the image its program.
 pub(super) fn populate(lab: &Lab, node: &Node, busybox: &str) -> Result<()> {
     let stack = node.home.join("stack.yaml");
@@ -54,7 +31,7 @@ pub(super) fn populate(lab: &Lab, node: &Node, busybox: &str) -> Result<()> {
     skep(node, &format!("stack deploy --detach=false -m second -c {} shop", stack.display()));
 
     let receiver = Receiver::start(lab)?;
-    store_webhook(node, "create", &receiver.url("/ops"))?;
+    store(node, "secret create webhook", &receiver.url("/ops"))?;
     skep(node, "alert target create ops --url-secret webhook");
     skep(node, "alert settings --swarm-name stored-swarm --group-interval 1s --resolve-after 1s --repeat-interval 0");
     skep(node, "alert set node-down --delay 7m");
@@ -95,23 +72,16 @@ pub(super) fn populate(lab: &Lab, node: &Node, busybox: &str) -> Result<()> {
 
     skep(node, "backup check offsite");
     // In another lab, the receiver's address means something else.
-    store_webhook(node, "update", "http://127.0.0.1:9/ops")?;
-    let listings = LISTINGS.map(|(line, part)| {
-        let output = wait_for_output(node, line, |output| output.contains(part));
-        (line, output.lines().filter(|row| row.contains(part)).collect::<Vec<_>>().join("\n"))
-    });
-    Ok(fs::write(listings_path(node), serde_json::to_vec(&listings)?)?)
+    store(node, "secret update webhook", "http://127.0.0.1:9/ops")?;
+    listings::save(node, "listings", &LISTINGS)
 }
 
 /// Compares the listings with those that the release printed, and then uses the stored alert, data ID and stack release.
 pub(super) fn verify(lab: &Lab, node: &Node) -> Result<()> {
-    let listings: Vec<(String, String)> = serde_json::from_slice(&fs::read(listings_path(node))?)?;
-    for (line, before) in listings {
-        wait_for_output(node, &line, |output| before.lines().all(|row| output.lines().any(|it| it == row)));
-    }
+    listings::compare(node, "listings")?;
 
     let receiver = Receiver::start(lab)?;
-    store_webhook(node, "update", &receiver.url("/ops"))?;
+    store(node, "secret update webhook", &receiver.url("/ops"))?;
     skep(node, "service rm exits");
     receiver.wait_for_alert("/ops", "resolved job-failed exits");
     assert!(!receiver.alerts("/ops").contains(&"opened job-failed exits".to_owned()), "the alert was opened again");

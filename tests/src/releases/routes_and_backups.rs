@@ -8,24 +8,40 @@ use anyhow::Result;
 
 use super::IMAGE;
 use crate::program::tool;
-use crate::{Lab, Node, swarm, wait_until};
+use crate::{Finished, Lab, Node, swarm, wait_until};
 
 /// The directory of the repository and the clients' files. It is below the node's root, so that a fixture contains it.
 pub(super) fn external_directory(node: &Node) -> String {
     node.root.join("external").display().to_string()
 }
 
-fn root_link(node: &Node) -> PathBuf {
+pub(super) fn root_link(node: &Node) -> PathBuf {
     node.home.join(format!("root-{}", std::process::id()))
 }
 
-pub(super) fn split(line: &str) -> Vec<&str> {
+fn split(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
+}
+
+/// Runs skep with the words of `line`, in which `~` stands for a space.
+#[track_caller]
+pub(super) fn run(node: &Node, line: &str) -> Finished {
+    let words = Vec::from_iter(line.split_whitespace().map(|word| word.replace('~', " ")));
+    node.skep(&Vec::from_iter(words.iter().map(String::as_str)))
 }
 
 #[track_caller]
 pub(super) fn skep(node: &Node, line: &str) -> String {
-    node.skep(&split(line)).ok()
+    run(node, line).ok()
+}
+
+/// Runs a command whose last argument is a file with `content`.
+#[track_caller]
+pub(super) fn store(node: &Node, line: &str, content: &str) -> Result<()> {
+    let path = node.home.join("content");
+    fs::write(&path, content)?;
+    skep(node, &format!("{line} {}", path.display()));
+    Ok(())
 }
 
 /// `busybox` is the mount that gives the image its program.
@@ -40,9 +56,7 @@ pub(super) fn populate(lab: &Lab, node: &Node, busybox: &str) -> Result<()> {
     let certificate = fs::read_to_string(format!("{directory}/shop.test.pem"))? + &key;
     let users = format!("alice:{}", tool(&["openssl", "passwd", "-apr1", "sesame"])?);
     for (name, content) in [("certificate", certificate), ("users", users)] {
-        let path = node.home.join(name);
-        fs::write(&path, content + "\n")?;
-        skep(node, &format!("secret create {name} {}", path.display()));
+        store(node, &format!("secret create {name}"), &(content + "\n"))?;
     }
     skep(node, "swarm update --proxy on");
     fs::write(format!("{directory}/shop.internal.pem"), skep(node, "route ca") + "\n")?;
@@ -72,23 +86,25 @@ pub(super) fn mountpoint(node: &Node, volume: &str) -> String {
     node.skep(&["volume", "inspect", "-f", "{{.Mountpoint}}", volume]).ok()
 }
 
-/// The client trusts only the certificates that it saved before the upgrade.
 pub(super) fn verify_routes(lab: &Lab, node: &Node) {
+    wait_for_response(lab, node, "shop.internal", "https://shop.internal/from-image", "image data:200");
+    wait_for_response(lab, node, "shop.test", "--user alice:sesame https://shop.test/from-image", "image data:200");
+    wait_for_response(lab, node, "shop.test", "--user alice:wrong -o /dev/null https://shop.test/from-image", ":401");
+}
+
+/// Repeats curl's `request` until it yields `expected`, which is BODY:STATUS. The client trusts only the certificate that it saved as
+/// `trusted` before the upgrade.
+#[track_caller]
+pub(super) fn wait_for_response(lab: &Lab, node: &Node, trusted: &str, request: &str, expected: &str) {
     let (directory, address) = (external_directory(node), node.address);
-    for (host, flags, expected) in [
-        ("shop.internal", "", "image data:200"),
-        ("shop.test", "--user alice:sesame", "image data:200"),
-        ("shop.test", "--user alice:wrong --output /dev/null", ":401"),
-    ] {
-        let curl = format!(
-            "curl -q -sS --noproxy * --max-time 10 --cacert {directory}/{host}.pem --connect-to ::{address}: \
-             --write-out :%{{http_code}} {flags} https://{host}/from-image"
-        );
-        wait_until(Duration::from_secs(90), &format!("{expected} from {host}"), || {
-            let response = lab.switch.tool(&split(&curl)).map_err(|error| error.to_string())?;
-            (response == expected).then_some(()).ok_or(response)
-        });
-    }
+    let curl = format!(
+        "curl -q -sS --noproxy * --max-time 10 --cacert {directory}/{trusted}.pem --connect-to ::{address}: \
+         --write-out :%{{http_code}} {request}"
+    );
+    wait_until(Duration::from_secs(90), &format!("{expected} from {request}"), || {
+        let response = lab.switch.tool(&split(&curl)).map_err(|error| error.to_string())?;
+        (response == expected).then_some(()).ok_or(response)
+    });
 }
 
 /// The stored data gets an ID, and the stored snapshot stays listed and restorable beside new ones. Retention counts it only if it has
