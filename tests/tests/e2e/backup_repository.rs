@@ -259,30 +259,31 @@ fn restic_shares_data_with_skep_in_format_version_1() {
 
 mod upgrade {
     mod extended {
-        use skep_tests::releases::THIRD;
+        use skep_tests::releases::{Earlier, PREVIOUS, THIRD};
 
         use super::super::*;
 
         #[test]
-        fn older_skep_release_can_use_a_backup_repository_after_repair_and_prune() {
+        fn previous_release_can_use_a_repository_of_0_2_0_after_repair_and_prune() {
             let host = Host::new();
-            let node = host.lab.node(1).clone().with_binary(THIRD.binary().unwrap());
-            let earlier = |command: &str| {
+            let node = host.lab.node(1);
+            let earlier = |release: Earlier, command: &str| {
+                let node = node.clone().with_binary(release.binary().unwrap());
                 skep(&node, &format!("{command} --url {0} --password-file {0}.password", host.url)).ok()
             };
             write_random(&host.volume.join("second"), 2).unwrap();
-            earlier(BACKUP);
+            earlier(THIRD, BACKUP);
             host.skep("volume backup data").ok();
             assert_eq!(host.stored_mib(), 3);
             host.damage("data");
             assert_eq!(host.skep("backup check --read-data").code, 1);
-            earlier(BACKUP);
+            earlier(PREVIOUS, BACKUP);
             write_random(&host.volume.join("second"), 1).unwrap();
             let id = host.skep(BACKUP).ok();
             host.restic("forget --keep-last 1");
             host.prune_after_a_day();
-            earlier(&format!("volume restore data --at {id} --as copy"));
-            tool(&["diff", "-r", host.volume.to_str().unwrap(), path(&node, "copy").to_str().unwrap()]).unwrap();
+            earlier(PREVIOUS, &format!("volume restore data --at {id} --as copy"));
+            tool(&["diff", "-r", host.volume.to_str().unwrap(), path(node, "copy").to_str().unwrap()]).unwrap();
         }
     }
 }
