@@ -1,5 +1,6 @@
 //! This version takes over from the earlier releases: the stored data of each and, in `make test-all`, a running swarm of the previous one.
 
+mod extended;
 mod stopped_swarm;
 
 use std::collections::BTreeMap;
