@@ -38,7 +38,8 @@ impl Node {
             run_root: to_absolute(&global_flags.run_root)?,
             cgroup_parent,
         };
-        Ok(Self { engine: Engine::new(root_dirs).with_load_balancer(load_balancer_from_env()), log_level })
+        let engine = Engine::new(root_dirs).with_load_balancer(load_balancer_from_env());
+        Ok(Self { engine: engine.with_installation_check(crate::install::data_root::diagnose), log_level })
     }
 
     /// The global flags that make a child process of this binary use the same node.

@@ -104,7 +104,7 @@ pub(crate) fn format_error_chain(error: &anyhow::Error) -> String {
 /// Like [`for_each_name`], for async swarm operations. Prints each name that succeeded.
 pub(crate) async fn for_each_name_async(
     names: &[String],
-    action: impl AsyncFn(&str) -> skep_engine::error::Result<()>,
+    mut action: impl AsyncFnMut(&str) -> skep_engine::error::Result<()>,
 ) -> anyhow::Result<i32> {
     let mut exit_code = 0;
     for name in names {

@@ -33,7 +33,6 @@ fn main() -> ExitCode {
     if let Some(code) = skep_engine::dispatch_hidden_commands() {
         return to_process_exit_code(code);
     }
-    skep_engine::host_checks::set_installation_check(install::data_root::diagnose);
     let argv: Vec<std::ffi::OsString> = std::env::args_os().collect();
     if let Some((name, argv)) = commands::oci::detect_invocation(&argv) {
         return to_process_exit_code(commands::oci::main(name, argv));

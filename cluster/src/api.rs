@@ -1,4 +1,4 @@
-//! The library's protobuf types and services, which never change. Their documentation is in `proto/`.
+//! The protobuf types and services. Their documentation is in `proto/`.
 
 pub use skep_cluster_api::*;
 

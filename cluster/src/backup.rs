@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use skep_common::ErrorKind;
 
 use crate::Error;
-use crate::proto::StoreSnapshot;
+use crate::api::StoreSnapshot;
 use crate::raft::DiskKey;
 use crate::store::View;
 
@@ -157,8 +157,8 @@ pub(crate) fn decrypt_snapshot(file_bytes: &[u8], key_bytes: &[u8]) -> Result<Vi
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Cluster, Service};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     fn state() -> View {

@@ -47,15 +47,12 @@ macro_rules! parted {
 
 parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
-/// One page of the tasks whose ID follows `cursor`, in ID order. A client that sends no cursor predates pagination and gets all tasks.
-pub(crate) fn page_of_tasks<'a>(
-    tasks: impl Iterator<Item = &'a Arc<model::Task>>,
-    cursor: Option<&str>,
-) -> ListTasksResponse {
-    let is_after_cursor = |task: &&Arc<model::Task>| cursor.is_none_or(|cursor| task.id.as_str() > cursor);
+/// One page of the tasks whose ID follows `cursor`, in ID order.
+pub(crate) fn page_of_tasks<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, cursor: &str) -> ListTasksResponse {
+    let is_after_cursor = |task: &&Arc<model::Task>| task.id.as_str() > cursor;
     let mut remaining_tasks: Vec<&Arc<model::Task>> = tasks.filter(is_after_cursor).collect();
     remaining_tasks.sort_unstable_by_key(|task| &task.id);
-    let mut byte_budget = if cursor.is_some() { PART_BYTES } else { usize::MAX };
+    let mut byte_budget = PART_BYTES;
     let mut page: Vec<Task> = Vec::new();
     for task in &remaining_tasks {
         if byte_budget == 0 {
@@ -116,19 +113,18 @@ mod tests {
     }
 
     #[test]
-    fn task_list_is_paginated_except_for_older_clients() {
+    fn task_list_is_paginated() {
         let tasks: Vec<_> = (0..30).rev().map(|number| Arc::new(task(number, 400 << 10))).collect();
-        let unpaged = page_of_tasks(tasks.iter(), None);
-        assert_eq!((unpaged.tasks.len(), unpaged.more), (30, false));
-        let (mut response, mut calls) = (page_of_tasks(tasks.iter(), Some("")), 1);
+        let all = Vec::from_iter(tasks.iter().rev().map(|task| Task::from(model::Task::clone(task))));
+        let (mut response, mut calls) = (page_of_tasks(tasks.iter(), ""), 1);
         while response.more {
-            let part = page_of_tasks(tasks.iter(), response.tasks.last().map(|task| task.id.as_str()));
+            let part = page_of_tasks(tasks.iter(), &response.tasks.last().unwrap().id);
             assert!(part.encoded_len() < PART_BYTES + (512 << 10));
             response.add(part);
             calls += 1;
         }
-        assert_eq!((response, calls), (unpaged, 3));
-        assert_eq!(page_of_tasks(std::iter::empty(), Some("")), ListTasksResponse::default());
+        assert_eq!((response.tasks, calls), (all, 3));
+        assert_eq!(page_of_tasks(std::iter::empty(), ""), ListTasksResponse::default());
     }
 
     #[tokio::test]

@@ -13,7 +13,6 @@ mod volumes;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -53,7 +52,7 @@ use crate::api::{
 };
 use crate::chunking;
 use crate::chunking::Chunked;
-use crate::control::{ROLLBACK_METADATA, WARNING_METADATA};
+use crate::control::ROLLBACK_METADATA;
 use crate::error::Error;
 use crate::model::TunnelEnd;
 use crate::tunnel::{self, OpenError, Tunnel};
@@ -112,7 +111,6 @@ impl From<ClientError> for Error {
 #[derive(Debug, Clone)]
 pub struct Client {
     channel: AgentChannel,
-    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Client {
@@ -143,18 +141,7 @@ impl Client {
         });
         let endpoint = Endpoint::from_static("http://agent");
         let channel = endpoint.connect_with_connector(connector).await.map_err(ClientError::Transport)?;
-        Ok(Self { channel: AgentChannel::new(channel, pid), warnings: Arc::default() })
-    }
-
-    /// Takes the leader's warnings about the changes and dry runs since the last call, such as that a route loses its password.
-    pub fn take_warnings(&self) -> Vec<String> {
-        std::mem::take(&mut self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn keep_warnings<T>(&self, response: &Response<T>) {
-        let texts = response.metadata().get_all_bin(WARNING_METADATA).iter().filter_map(|text| text.to_bytes().ok());
-        let texts = texts.map(|text| String::from_utf8_lossy(&text).into_owned());
-        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).extend(texts);
+        Ok(Self { channel: AgentChannel::new(channel, pid) })
     }
 
     /// Like [`Self::try_changes`], for the changes of a stack's rollback.
@@ -164,7 +151,8 @@ impl Client {
     pub async fn try_rollback(&self, request: TryChangesRequest) -> Result<TryChangesResponse, Error> {
         let mut request = tonic::Request::new(request);
         request.metadata_mut().insert(ROLLBACK_METADATA, 1.into());
-        Ok(self.control_api_client().try_changes(request).await.inspect(|it| self.keep_warnings(it))?.into_inner())
+        let response = self.control_api_client().try_changes(request).await?;
+        Ok(crate::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner())
     }
 
     /// Client for operations on the local node.
@@ -260,7 +248,7 @@ impl Client {
 
 /// Defines client methods for gRPC calls. The futures are boxed because an `async fn` is compiled again in each crate that awaits it.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $service:ident $method:ident($request:ident) -> $response:ident;)*) => {
+    ($($(#[$doc:meta])* $service:ident $method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
         impl Client {
             $(
                 $(#[$doc])*
@@ -271,7 +259,9 @@ macro_rules! calls {
                 pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
                     Box::pin(async move {
                         check_request_size(stringify!($method), request.encoded_len())?;
-                        Ok(self.$service().$method(request).await.inspect(|it| self.keep_warnings(it))?.into_inner())
+                        let response = self.$service().$method(request).await?;
+                        $(let response = crate::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
+                        Ok(response.into_inner())
                     })
                 }
             )*
@@ -295,7 +285,7 @@ calls! {
     /// The swarm's settings, and its join tokens.
     control_api_client get_cluster(GetClusterRequest) -> GetClusterResponse;
     /// Updates the swarm's settings.
-    control_api_client update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
+    control_api_client update_cluster(UpdateClusterRequest) -> UpdateClusterResponse with warnings;
     /// The key that unlocks managers after a restart.
     control_api_client get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     /// Creates a join token with limits.
@@ -311,18 +301,18 @@ calls! {
     /// Removes a node that is down.
     control_api_client remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
     /// Creates a service.
-    control_api_client create_service(CreateServiceRequest) -> CreateServiceResponse;
+    control_api_client create_service(CreateServiceRequest) -> CreateServiceResponse with warnings;
     /// All services, with the number of their tasks.
     control_api_client list_services(ListServicesRequest) -> ListServicesResponse;
     /// Gets a service by ID, name or ID prefix.
     control_api_client get_service(GetServiceRequest) -> GetServiceResponse;
     /// Updates a service's specification, or rolls back to the previous one.
-    control_api_client update_service(UpdateServiceRequest) -> UpdateServiceResponse;
+    control_api_client update_service(UpdateServiceRequest) -> UpdateServiceResponse with warnings;
     /// Removes a service.
-    control_api_client remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
+    control_api_client remove_service(RemoveServiceRequest) -> RemoveServiceResponse with warnings;
     control_api_client rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
     /// Dry run: reports why changes would be rejected, and what would be replaced by changes to secrets and configs.
-    control_api_client try_changes(TryChangesRequest) -> TryChangesResponse;
+    control_api_client try_changes(TryChangesRequest) -> TryChangesResponse with warnings;
     /// Gets a task by ID, name or ID prefix.
     control_api_client get_task(GetTaskRequest) -> GetTaskResponse;
     /// Creates a network.
@@ -376,7 +366,7 @@ impl Client {
     }
 
     /// Finds the nodes that have an image that no registry provides, by its full reference. A digest matches one image;
-    /// a tag returns a result for each image with that tag. A leader of an earlier release returns none.
+    /// a tag returns a result for each image with that tag.
     ///
     /// # Errors
     /// Same errors as [`Client::list_images`].

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
 use crate::catalog::replacement_identity;
 use crate::error::Error;
-use crate::model::{Task, TaskReason, TaskState, views};
+use crate::model::{Task, TaskReason, TaskState};
 
 /// The amount added to a volume's generation counter when the leader probes the volume. Each local backup adds only one, so this large step
 /// keeps a stale copy from catching up and appearing current.
@@ -17,7 +17,6 @@ const GENERATION_STEP: u64 = 256;
 
 /// An existing volume on a node.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct LocalData {
     /// The identity of the volume's data. The node persists any change to it before it responds or starts the task.
     pub identity: DataIdentity,
@@ -131,7 +130,7 @@ pub(crate) fn waits_for_data(task: &Task) -> bool {
 /// # Errors
 /// Fails if the task arrived with an expectation that cannot be decoded.
 pub fn expectations(task: &Task) -> Result<BTreeMap<String, DataExpectation>, Error> {
-    if let Some(volume) = views::unreadable_expectation(task) {
+    if let Some(volume) = crate::migrate::views::unreadable_expectation(task) {
         return Err(Error::bad_argument(format!(
             "cannot read which data volume {volume} must have: upgrade this node"
         )));

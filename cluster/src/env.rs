@@ -63,7 +63,7 @@ impl dyn Clock {
 }
 
 /// A source of random numbers that are not secrets.
-pub trait Chance: Debug + Send + Sync + 'static {
+pub trait Random: Debug + Send + Sync + 'static {
     /// Returns the next random number.
     fn number(&self) -> u64;
 
@@ -107,7 +107,7 @@ pub struct AgentEnv {
     /// The time source.
     pub clock: Arc<dyn Clock>,
     /// The random number generator.
-    pub chance: Arc<dyn Chance>,
+    pub random: Arc<dyn Random>,
     /// The threads for blocking work.
     pub threads: Arc<dyn Threads>,
     /// Latency metrics.
@@ -118,7 +118,7 @@ impl AgentEnv {
     /// The real system environment.
     pub fn system() -> Self {
         let (clock, rng, threads) = (Arc::new(SystemClock), Arc::new(SystemRng), Arc::new(SystemThreads));
-        Self { clock, chance: rng, threads, measures: AgentMetrics::default() }
+        Self { clock, random: rng, threads, measures: AgentMetrics::default() }
     }
 
     /// Registers the agent's loops in `liveness`.
@@ -148,8 +148,8 @@ impl AgentEnv {
 
     /// A simulated environment.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn simulated(clock: Arc<dyn Clock>, rng: Arc<dyn Chance>) -> Self {
-        Self { clock, chance: rng, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
+    pub(crate) fn simulated(clock: Arc<dyn Clock>, rng: Arc<dyn Random>) -> Self {
+        Self { clock, random: rng, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
     }
 }
 
@@ -191,7 +191,7 @@ impl Clock for SystemClock {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SystemRng;
 
-impl Chance for SystemRng {
+impl Random for SystemRng {
     fn number(&self) -> u64 {
         rand::random()
     }
@@ -218,7 +218,7 @@ mod by_hand {
 
     use tokio::sync::watch;
 
-    use super::{Arc, BoxFuture, Chance, Clock, Debug, Duration, Instant, SystemTime, Threads, UNIX_EPOCH, Work};
+    use super::{Arc, BoxFuture, Clock, Debug, Duration, Instant, Random, SystemTime, Threads, UNIX_EPOCH, Work};
 
     /// Runs work inline on the calling thread, so that results do not depend on thread scheduling.
     #[derive(Debug)]
@@ -241,7 +241,7 @@ mod by_hand {
         }
     }
 
-    impl Chance for SeededRng {
+    impl Random for SeededRng {
         fn number(&self) -> u64 {
             let mut mixed_bits = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::SeqCst);
             mixed_bits = (mixed_bits ^ (mixed_bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -19,8 +19,8 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+pub use crate::api::{FoundMount, FoundVolume, KeptVolumes};
 pub use crate::model::ProxyEntries;
-pub use crate::proto::{FoundMount, FoundVolume, KeptVolumes};
 pub use acme::*;
 pub use dns::{DnsClient, DnsTiming};
 pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
@@ -72,7 +72,6 @@ pub struct NodeNetwork {
 
 /// A fault that a node has found. The leader lists it as a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Finding {
     /// The kind of problem.
     pub kind: crate::problems::Kind,

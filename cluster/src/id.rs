@@ -15,7 +15,7 @@ pub(crate) fn generate_id(mut next_random: impl FnMut() -> u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::env::{Chance, SystemRng};
+    use crate::env::{Random, SystemRng};
 
     #[test]
     fn ids_are_25_base36_characters_and_differ() {

@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The base modules that every module may use: the generated types, the model, errors, the injected clock and RNG, metrics and tracing.
-const BASE_MODULES: [&str; 15] = [
-    "proto",
+const BASE_MODULES: [&str; 17] = [
+    "migrate",
+    "previous_release",
+    "version",
     "liveness",
     "api",
     "catalog",
@@ -117,7 +119,7 @@ fn cluster_modules_import_only_their_allowed_modules() {
         rules.insert(part, allowed.iter().copied().chain(BASE_MODULES).chain([part]).collect());
     }
     // The base modules must not import the modules built on them.
-    rules.insert("model", BTreeSet::from(["api", "id", "model", "proto"]));
+    rules.insert("model", BTreeSet::from(["api", "id", "migrate", "model", "previous_release"]));
     rules.insert("api", BTreeSet::from(["api"]));
     let mut broken = Vec::new();
     for (part, allowed) in &rules {

@@ -54,7 +54,6 @@ struct Wait {
 /// Describes one operation that one of the agent's loops is waiting for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct LoopReport {
     /// The name under which the agent's long-running async task is monitored for stalls, such as `allocator`.
     pub name: String,
@@ -108,7 +107,7 @@ impl Liveness {
     }
 
     /// The stalled loops by name, with what each waits for.
-    pub fn stalled_loops(&self) -> BTreeMap<String, String> {
+    pub(crate) fn stalled_loops(&self) -> BTreeMap<String, String> {
         self.stalls().into_iter().map(|stall| (stall.name, stall.waits_for)).collect()
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 use skep_common::duration::nanoseconds;
 
 use crate::api::NodeHealth;
+use crate::api::{NodeFinding, NodeFindings};
 use crate::model::NodeId;
 use crate::problems::Kind;
-use crate::proto::{NodeFinding, NodeFindings};
 
 /// The maximum length of a string in a node's health report, in bytes.
 const TEXT_MAX: usize = 512;
@@ -24,7 +24,7 @@ pub(crate) const FINDINGS_MAX: usize = 256;
 pub(crate) struct NodeReport {
     /// `None` if the node runs a release that does not report its health.
     pub health: Option<NodeHealth>,
-    /// `None` until the node's checks have run, and for an older release.
+    /// `None` until the node's checks have run.
     pub findings: Option<NodeFindings>,
     /// How far the node's clock is ahead of the leader's; negative if it is behind, and 0 without `health`.
     pub clock_offset_ns: i64,

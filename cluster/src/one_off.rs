@@ -11,8 +11,6 @@ use crate::store::{View, update};
 
 /// The label of a one-off job. Its value is the ID of the service that the job was derived from.
 pub const LABEL: &str = "skep.one-off";
-/// The schema level from which managers and nodes support one-off tasks.
-pub const SINCE_LEVEL: u32 = 3;
 
 /// How long a client has to read why its task ended.
 const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
@@ -58,7 +56,7 @@ impl Reconciler for OneOffReaper {
 /// When the job is to be removed. `None` while a node is pulling the image or running the task, because the node itself ends a task that
 /// has no client.
 fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
-    let Some(task) = view.tasks_of_service(&job.id).max_by_key(|task| task.made_at_version) else {
+    let Some(task) = view.tasks_of_service(&job.id).max_by_key(|task| task.created_at_version) else {
         return Some(job.meta.created_at_ns.saturating_add(BLOCKED_GRACE_NS));
     };
     let grace_ns = match task.state() {
@@ -73,8 +71,8 @@ fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Mode, ReplicatedJob};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     /// Whether the job is removed after a second, a minute and an hour.

@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use crate::api;
+use crate::api::{Object, StoreAction, StoreTransaction, object, store_action};
 use crate::env::{AgentEnv, Clock};
 use crate::error::format_error_chain;
 use crate::inventory::SharedInventory;
 use crate::liveness;
-use crate::proto::{Object, StoreAction, StoreTransaction, object, store_action};
 use crate::store::{
     AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
     batch_into_transactions,
@@ -141,7 +141,7 @@ async fn reconcile_loop(
     timing: ReconcileTiming,
     cancel: CancellationToken,
 ) {
-    let AgentEnv { clock, chance: rng, measures: metrics, .. } = &env;
+    let AgentEnv { clock, random: rng, measures: metrics, .. } = &env;
     let mut view_rx = store.watch();
     let inventory = reconciler.inventory().cloned().unwrap_or_default();
     let mut inventory_rx = inventory.watch();
@@ -312,7 +312,7 @@ async fn commit_decision(
         let action_count = actions.len();
         let task_states =
             if tracing::enabled!(tracing::Level::DEBUG) { task_states_in_actions(&actions) } else { Vec::new() };
-        let transaction = StoreTransaction { actions, request_id: env.chance.id(), ..StoreTransaction::default() };
+        let transaction = StoreTransaction { actions, request_id: env.random.id(), ..StoreTransaction::default() };
         match submit_until_resolved(store, transaction, env.clock.as_ref(), timing.retry).await {
             Ok(version) => {
                 tracing::debug!(count = action_count, version, "committed");

@@ -91,8 +91,8 @@ impl Drop for UsageSubscription {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::Task;
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

@@ -91,7 +91,7 @@ mod tests {
 
     /// Downloads from a server that sends `body` and declares a length of `length` bytes.
     async fn asked(status: &str, body: &'static [u8], length: usize) -> Result<io::Result<Vec<u8>>, RegistryError> {
-        crate::install_crypto_provider();
+        skep_http::install_crypto_provider();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/a/b.tar?c=d", listener.local_addr().unwrap());
         let head = format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n");

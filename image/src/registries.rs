@@ -76,7 +76,7 @@ pub enum RegistriesError {
 
 /// How to talk to a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Scheme {
+pub(crate) enum Scheme {
     /// TLS with certificate verification.
     Https,
     /// Plain HTTP, without TLS.
@@ -87,7 +87,7 @@ pub enum Scheme {
 
 /// One endpoint that may serve a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     /// Name and port that are connected to, followed by the base path if a mirror's URL has one.
     pub host: String,
     /// The registry name under which credentials are stored.
@@ -286,7 +286,7 @@ impl Registries {
     ///
     /// # Errors
     /// If the registry is blocked.
-    pub fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>, RegistriesError> {
+    pub(crate) fn endpoints(&self, reference: &Reference) -> Result<Vec<Endpoint>, RegistriesError> {
         let name = reference.name();
         let matching_entries = self.entries.iter().filter_map(|(prefix, entry)| {
             let prefix_length = matched_prefix_length(prefix, reference)?;

@@ -16,7 +16,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut intent = SandboxIntent::new(SandboxId::new(id.as_str())?, "example");
     intent.endpoints.push(EndpointIntent::new(NetworkRef::Local(network.id)));
     for _ in 0..times.parse()? {
-        net.connect(&intent)?;
+        net.connect(&intent, &[])?;
         net.disconnect(&intent.id)?;
     }
     Ok(())

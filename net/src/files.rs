@@ -69,7 +69,7 @@ impl NetPaths {
     }
 
     /// The directory of network definitions.
-    pub fn networks_directory(&self) -> PathBuf {
+    pub(crate) fn networks_directory(&self) -> PathBuf {
         self.root.join("networks")
     }
 

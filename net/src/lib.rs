@@ -43,7 +43,7 @@ pub use model::intent::{
 pub use model::ipam::Pool;
 pub use model::ipv6::{Ipv6Pool, unique_local_subnet};
 pub use model::macvlan::{Parent, Sharing, Vlan};
-pub use model::names::{GATEWAY_BRIDGE, canonical_network_name as name_of_network, mac_of};
+pub use model::names::{GATEWAY_BRIDGE, canonical_network_name, mac_of};
 pub use model::network::{NetworkDefinition, NetworkDriver};
 pub use model::results::{
     Backend, BoundPort, DisplacedPort, Endpoint, EndpointView, Finding, Ipv6Leg, NetworkView, NodeFailure, NodeReport,
@@ -53,7 +53,7 @@ pub use model::services::Services;
 pub use net::Net;
 pub use ports::ipv6_listeners::Ipv6Listeners;
 pub use ports::reservation::{HeldPorts, HostPort};
-pub use ports::userland_proxy::run_userland_proxy as lead_to_ports;
+pub use ports::userland_proxy::run_userland_proxy;
 pub use reconcile::diagnose::tunnel_probe::{MarkerListener, TunnelState};
 pub use reconcile::observe::is_physical_link;
 pub use skep_common::PortProtocol;

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 
 /// The longest time that a follower waits before polling again. Polling is needed because a killed shim changes no file, and so triggers no
 /// notification.
-pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
+pub(crate) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The result of a non-blocking read.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use skep_net::HostPort;
 
 use crate::error::{Error, Result};
 use crate::files;
+use crate::kernel::KernelConfig;
 use crate::kernel::process::ProcessId;
-use crate::kernel::{AppArmor, KernelConfig};
 use crate::logs::settings::LogSettings;
 use crate::records::config::{HealthCheck, RestartPolicy};
 use crate::records::roots::ContainerPaths;
@@ -23,20 +23,16 @@ use crate::records::roots::ContainerPaths;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) version: u32,
+    /// The version of skep that the shim runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) release: Option<String>,
     /// The kernel-level configuration.
-    #[serde(alias = "sandbox")]
     pub(crate) container: KernelConfig,
     /// The processes whose namespaces the container joins by PID.
     #[serde(default)]
     pub(crate) joined: Vec<ProcessId>,
     pub(crate) restart: RestartPolicy,
     pub(crate) auto_remove: bool,
-    /// Whether the shim skips the container's auto-removal while `restart` holds its lock. Shims of 0.1.0 do not.
-    #[serde(default)]
-    pub(crate) honors_restart_lock: bool,
-    /// Whether this configuration was read from `sandbox.json`. The container's shim is then from the first release, and reads that file.
-    #[serde(skip)]
-    pub(crate) is_legacy: bool,
     /// Whether the container is a swarm task.
     #[serde(default)]
     pub(crate) is_task: bool,
@@ -77,41 +73,20 @@ impl Launch {
             .ok_or_else(|| Error::file_error("read", paths.launch_file())(io::ErrorKind::NotFound.into()))
     }
 
-    /// Reads the current launch configuration, in the format of whichever release started the container. `None` if it
-    /// is not started.
+    /// Reads the current launch configuration. `None` if the container is not started.
     ///
     /// # Errors
     /// The file is damaged.
     pub(crate) fn load_if_exists(paths: &ContainerPaths) -> Result<Option<Self>> {
-        if let Some(launch_config) = files::load_json(&paths.launch_file())? {
-            return Ok(Some(launch_config));
-        }
-        Ok(files::load_json::<Self>(&paths.legacy_launch_file())?.map(|mut launch_config| {
-            launch_config.is_legacy = true;
-            // The skep release that wrote the legacy launch file applied no AppArmor profile, and `exec` must be confined in the same way
-            // as the container.
-            launch_config.container.apparmor = AppArmor::Unconfined;
-            launch_config
-        }))
+        files::load_json(&paths.launch_file())
     }
 
-    /// Writes the launch configuration to the file, and in the format, that the container's shim reads.
+    /// Writes the launch configuration .
     ///
     /// # Errors
     /// The file cannot be written.
     pub(crate) fn store(&self, paths: &ContainerPaths) -> Result<()> {
-        if !self.is_legacy {
-            return files::store_json_without_sync(&paths.launch_file(), self);
-        }
-        let path = paths.legacy_launch_file();
-        let mut launch_json =
-            serde_json::to_value(self).map_err(|source| Error::Damaged { path: path.clone(), source })?;
-        if let Some(fields) = launch_json.as_object_mut()
-            && let Some(container) = fields.remove("container")
-        {
-            fields.insert("sandbox".to_owned(), container);
-        }
-        files::store_json_without_sync(&path, &launch_json)
+        files::store_json_without_sync(&paths.launch_file(), self)
     }
 }
 
@@ -132,29 +107,10 @@ pub(crate) struct DnsSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::roots::Roots;
     use skep_test_support::formats;
 
     #[test]
     fn launch_json_fixture_deserializes_without_losing_fields() {
         formats::read::<Launch>(include_str!("../tests/formats/launch.json"));
-    }
-
-    #[test]
-    #[allow(clippy::unwrap_used)]
-    fn legacy_shim_launch_file_is_read_and_rewritten_in_its_format() {
-        let directory = tempfile::tempdir().unwrap();
-        let root = directory.path().to_owned();
-        let paths = Roots { root: root.clone(), run_root: root, cgroup_parent: "/skep".into() }.container_paths("c");
-        std::fs::create_dir_all(&paths.run).unwrap();
-        std::fs::write(paths.legacy_launch_file(), include_str!("../tests/formats/sandbox.json")).unwrap();
-        let mut launch = Launch::load(&paths).unwrap();
-        assert_eq!(launch.container.process.args, ["sleep", "100000"]);
-        launch.restart = RestartPolicy::Always;
-        launch.store(&paths).unwrap();
-        let written: serde_json::Value = files::load_json(&paths.legacy_launch_file()).unwrap().unwrap();
-        assert!(written["sandbox"].is_object() && written["container"].is_null() && !paths.launch_file().exists());
-        assert_eq!(Launch::load(&paths).unwrap(), launch);
-        paths.remove_run_directory().unwrap();
     }
 }

@@ -1,6 +1,6 @@
 //! Starts `skep remote` on a host through the user's `ssh`, and checks its greeting.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -20,8 +20,6 @@ const LOCAL_SCRIPT: &str = r#"command -v ssh >/dev/null || { echo "ssh is not in
 /// The command that ssh runs on the host. It is quoted so that any login shell passes it to `sh` unchanged.
 const REMOTE_COMMAND: &str = "sh -c 'PATH=$PATH:/usr/local/bin:/usr/bin; exec skep remote'";
 const OPTIONS: [&str; 5] = ["-T", "-x", "-oConnectTimeout=10", "-oClearAllForwardings=yes", "-oRemoteCommand=none"];
-/// The error message of releases that lack `skep remote`.
-const UNKNOWN_COMMAND: &str = "unknown command: skep remote";
 /// The maximum number of bytes that login scripts may print before the greeting.
 const NOISE_BYTES_MAX: u64 = 1 << 20;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,8 +27,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An ssh process, which ends when this is dropped.
 pub(crate) struct Ssh {
     child: Child,
-    /// Receives, once ssh's stderr closes, whether it contained [`UNKNOWN_COMMAND`].
-    is_old_release: Receiver<bool>,
+    /// Is signalled once all errors of ssh have been printed.
+    errors_printed: Receiver<()>,
 }
 
 impl Ssh {
@@ -51,23 +49,22 @@ impl Ssh {
         else {
             bail!("ssh has no pipes");
         };
-        let (sender, old_release_receiver) = mpsc::channel();
-        thread::spawn(move || sender.send(forward_errors(BufReader::new(stderr))));
+        let (sender, errors_printed) = mpsc::channel();
+        thread::spawn(move || {
+            io::copy(&mut BufReader::new(stderr), &mut io::stderr()).ok();
+            sender.send(())
+        });
         let wait_for_greeting = move || {
             let mut stdout = BufReader::new(stdout);
             Ok(read_greeting(&mut stdout)?.then(|| Connection::new(stdout, stdin)))
         };
-        Ok((Self { child, is_old_release: old_release_receiver }, wait_for_greeting))
+        Ok((Self { child, errors_printed }, wait_for_greeting))
     }
 
     /// Returns an error that explains why ssh exited without a greeting.
     pub(crate) fn explain_exit(&mut self) -> anyhow::Error {
         let status = wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok().flatten();
-        if self.is_old_release.recv_timeout(EXIT_TIMEOUT) == Ok(true) {
-            return anyhow!(
-                "it runs skep 0.2.0 or earlier, which does not support --host: run `skep swarm upgrade` there"
-            );
-        }
+        self.errors_printed.recv_timeout(EXIT_TIMEOUT).ok();
         anyhow!(match status.and_then(|status| status.code()) {
             Some(255) | None => "ssh cannot connect or log in",
             Some(127) => "skep is not installed there: it is not in PATH, /usr/local/bin or /usr/bin",
@@ -90,19 +87,6 @@ impl Drop for Ssh {
             wait_or_kill(&mut self.child, EXIT_TIMEOUT).ok();
         }
     }
-}
-
-/// Copies ssh's stderr to ours, except for the usage error of an old release. Returns whether it saw that error.
-fn forward_errors(mut ssh_stderr: impl BufRead) -> bool {
-    let (mut line, mut is_old_release) = (Vec::new(), false);
-    while ssh_stderr.by_ref().take(4096).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-        is_old_release |= String::from_utf8_lossy(&line).contains(UNKNOWN_COMMAND);
-        if !is_old_release {
-            io::stderr().write_all(&line).ok();
-        }
-        line.clear();
-    }
-    is_old_release
 }
 
 /// Skips the output of login scripts. Returns whether the greeting line of `skep remote` arrived.

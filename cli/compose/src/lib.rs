@@ -46,10 +46,11 @@ mod yaml;
 
 pub use bundle::Bundle;
 pub use config::Config;
-pub use load::{Loaded, Request, load, load_env_files};
+pub(crate) use load::load_env_files;
+pub use load::{Loaded, Request, load};
 pub use local::LocalProject;
 pub use location::{Error, Place, Result, Warning};
-pub use project::{DEFAULT_NETWORK, Project, Source, is_valid_project_name, restarts_with};
+pub use project::{Project, Source, is_valid_project_name, restarts_with};
 pub use pulls::ImagePolicy;
 
 /// Environment variables by name.

@@ -144,7 +144,7 @@ pub(crate) fn file_open_error(path: &Path, failure: &io::Error) -> Error {
 ///
 /// # Errors
 /// A named file cannot be read or has an invalid line.
-pub fn load_env_files(
+pub(crate) fn load_env_files(
     environment: &mut Environment,
     directory: &Path,
     env_files: &[PathBuf],

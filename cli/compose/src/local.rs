@@ -13,7 +13,6 @@ const STDIN: &str = "-";
 
 /// The command-line options that select a project. Relative paths start at the working directory.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct LocalProject {
     /// The Compose files; `-` is the standard input.
     pub files: Vec<PathBuf>,
@@ -113,7 +112,7 @@ impl LocalProject {
     /// Adds the variables of the env files to [`Self::environment`].
     ///
     /// # Errors
-    /// Same errors as [`crate::load_env_files`].
+    /// Same errors as `load_env_files`.
     pub fn read_env_files(&mut self) -> Result<()> {
         let (directory, env_files) = (self.project_directory()?, self.absolute_env_files()?);
         crate::load_env_files(&mut self.environment, &directory, &env_files, &read_text)

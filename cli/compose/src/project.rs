@@ -10,7 +10,7 @@ use crate::node::{Node, Origin};
 use crate::{Environment, ImagePolicy, Request, dotenv, load, order, output, read};
 
 /// The network for services that list no networks.
-pub const DEFAULT_NETWORK: &str = "default";
+pub(crate) const DEFAULT_NETWORK: &str = "default";
 
 /// The variable that selects profiles when the request names none.
 const PROFILES: &str = "COMPOSE_PROFILES";

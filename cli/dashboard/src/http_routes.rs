@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::extract::State;
 use skep_engine::filters::Filters;
-use skep_engine::swarm::routes::ProtectedRoutes;
+use skep_engine::swarm::routes::ListedRoutes;
 
 use crate::AppState;
 use crate::failure::Result;
 
 /// `GET /routes`
-pub(crate) async fn list_routes(State(state): State<AppState>) -> Result<Json<ProtectedRoutes>> {
-    Ok(Json(state.engine.swarm().await?.list_protected_routes(&Filters::default(), true).await?))
+pub(crate) async fn list_routes(State(state): State<AppState>) -> Result<Json<ListedRoutes>> {
+    Ok(Json(state.engine.swarm().await?.list_routes(&Filters::default(), true).await?))
 }

@@ -47,7 +47,7 @@ pub(crate) async fn list_volumes(State(state): State<AppState>) -> Result<Json<S
     Ok(Json(state.engine.swarm().await?.list_all_volumes(&Filters::default()).await?))
 }
 
-/// Polls the list of all volume operations. Errors are skipped, because an older leader lacks this call and the hub's watch already reports
+/// Polls the list of all volume operations. Errors are skipped, because the hub's watch already reports
 /// a lost leader.
 pub(crate) fn poll_operations(swarm: Swarm) -> impl Stream<Item = Vec<OperationLine>> {
     stream::unfold((swarm, Duration::ZERO), |(swarm, delay)| async move {

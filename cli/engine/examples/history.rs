@@ -43,7 +43,8 @@ const TURNS: [OperationKind; 7] = [
     OperationKind::Remove,
     OperationKind::Create,
 ];
-const PINNING: Pinning = Pinning { no_resolve: true, as_named: false, with_auth: false, with_previous_auth: false };
+const PINNING: Pinning =
+    Pinning { no_resolve: true, as_named: false, with_auth: false, with_previous_auth: false, is_strict: false };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OperationKind {
@@ -247,7 +248,7 @@ impl Client<'_> {
                 let edit = Edit { labels, ..Edit::default() };
                 swarm.edit_service(name, &edit, || Ok(PullOptions::default()), PINNING).await?;
             }
-            OperationKind::Remove => swarm.remove_service(name).await?,
+            OperationKind::Remove => swarm.remove_service(name).await.map(drop)?,
             OperationKind::Read => {
                 let labels = swarm.service(name).await?.spec.labels.unwrap_or_default();
                 return Ok(Outcome::Holds(labels.get("value").and_then(|value| value.parse().ok())));

@@ -24,18 +24,6 @@ impl Swarm {
         &self.client
     }
 
-    /// With `is_strict`, an image fails a change if its registry refuses the look-up, and no node has a copy that needs no registry.
-    /// Otherwise that is a warning.
-    #[must_use]
-    pub fn with_strict_images(self, is_strict: bool) -> Self {
-        Self { requires_lookups: is_strict, ..self }
-    }
-
-    /// Takes the warnings about the changes since the last call that no result has reported, such as those of a removal.
-    pub fn take_warnings(&self) -> Vec<String> {
-        self.client.take_warnings()
-    }
-
     /// Fetches the cluster object.
     ///
     /// # Errors
@@ -52,7 +40,6 @@ pub struct Swarm {
     /// The local engine, through which requests go.
     engine: Engine,
     silent_registries: Arc<Mutex<BTreeSet<String>>>,
-    pub(crate) requires_lookups: bool,
 }
 
 /// Converts a cluster error, replacing the message of a not-found error.
@@ -89,7 +76,7 @@ impl Role {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] for an unknown role.
-    pub fn of_word(name: &str) -> Result<Self> {
+    pub fn from_name(name: &str) -> Result<Self> {
         match name {
             "worker" => Ok(Self::Worker),
             "manager" => Ok(Self::Manager),
@@ -109,7 +96,6 @@ impl Engine {
             client: self.connect_to_local_agent().await?,
             engine: self.clone(),
             silent_registries: Arc::default(),
-            requires_lookups: false,
         })
     }
 }

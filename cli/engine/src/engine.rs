@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use skep_net::Backend;
+use skep_net::{Backend, Finding};
 use skep_runtime::{Roots, Runtime};
 
 use crate::error::{Error, Result};
@@ -20,12 +20,19 @@ pub struct Engine {
     /// When the firewall rules were last checked.
     last_rule_check: Arc<Mutex<Option<Instant>>>,
     load_balancer: Option<Backend>,
+    pub(crate) installation_check: fn() -> Vec<Finding>,
 }
 
 impl Engine {
     /// Creates an engine whose state is under `root_paths`. Does no I/O yet.
     pub fn new(root_paths: Roots) -> Self {
-        Self { roots: root_paths, runtime: Arc::default(), last_rule_check: Arc::default(), load_balancer: None }
+        Self {
+            roots: root_paths,
+            runtime: Arc::default(),
+            last_rule_check: Arc::default(),
+            load_balancer: None,
+            installation_check: Vec::new,
+        }
     }
 
     /// Forces this load balancer for swarm services, regardless of kernel support; `None` selects the best available.
@@ -33,6 +40,12 @@ impl Engine {
     pub fn with_load_balancer(mut self, backend: Option<Backend>) -> Self {
         self.load_balancer = backend;
         self
+    }
+
+    /// Adds the check of the program's own installation to those of the host. Only a program that has an installer can make it.
+    #[must_use]
+    pub fn with_installation_check(self, installation_check: fn() -> Vec<Finding>) -> Self {
+        Self { installation_check, ..self }
     }
 
     /// The node's directories.

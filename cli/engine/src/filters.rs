@@ -38,7 +38,7 @@ impl Filters {
     }
 
     /// Whether any value of this filter key satisfies `predicate`; true if the filter is not set.
-    pub fn any_value_matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn any_value_matches(&self, key: &str, predicate: impl Fn(&str) -> bool) -> bool {
         self.0.get(key).is_none_or(|values| values.iter().any(|value| predicate(value)))
     }
 
@@ -53,7 +53,7 @@ impl Filters {
     }
 
     /// Whether the labels satisfy every filter of this key.
-    pub fn all_labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub(crate) fn all_labels_match(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|filter| match filter.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|label_value| label_value == value),
             None => labels.contains_key(filter),
@@ -83,7 +83,7 @@ impl Filters {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if the value is not a boolean.
-    pub fn flag(&self, key: &str) -> Result<Option<bool>> {
+    pub(crate) fn flag(&self, key: &str) -> Result<Option<bool>> {
         self.values(key)
             .first()
             .map(|value| parse_go_bool(value).ok_or_else(|| invalid_filter_error(key, value)))
@@ -94,7 +94,7 @@ impl Filters {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] if a value is not in the allowed set.
-    pub fn validate_values(&self, key: &str, allowed_values: &[&str]) -> Result<()> {
+    pub(crate) fn validate_values(&self, key: &str, allowed_values: &[&str]) -> Result<()> {
         self.validate_values_with(key, |value| allowed_values.contains(&value))
     }
 
@@ -134,7 +134,7 @@ impl Names {
     }
 
     /// Whether any of an object's names matches; true if there is no filter.
-    pub fn has_any(&self, names: &[&str]) -> bool {
+    pub(crate) fn has_any(&self, names: &[&str]) -> bool {
         let name_matches = |name: &&str| {
             self.0.iter().flatten().any(|(exact_name, pattern)| exact_name == name || pattern.is_match(name))
         };

@@ -1,7 +1,8 @@
 //! Information about this host (memory, OS release, cgroup version, hostname), read on each call. Used by `info`,
 //! and for limits given as a share of the host.
 
-pub use skep_base::host::{hostname, load_balancer, memory_bytes};
+pub(crate) use skep_base::host::load_balancer;
+pub use skep_base::host::{hostname, memory_bytes};
 
 /// The machine's id (machine-id(5)), if it has one.
 pub(crate) fn machine_id() -> String {

@@ -1,6 +1,5 @@
 //! The one list of a host's checks. `system check` and `network doctor` each show a part, and the agent reports all to `status`.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use skep_cluster::problems::Kind;
@@ -40,19 +39,8 @@ static CHECKS: [Check; 7] = [
     Check { kind: Kind::NodeNetwork, shown_by: BOTH, run: |_| Ok(check_default_route()) },
     Check { kind: Kind::Proxy, shown_by: BOTH, run: |it| Ok(skep_net::diagnose_proxy_ports(&it.proxy_ports())) },
     Check { kind: Kind::FeatureFailed, shown_by: SYSTEM, run: |_| Ok(check_selinux()) },
-    Check {
-        kind: Kind::FeatureFailed,
-        shown_by: SYSTEM,
-        run: |_| Ok(INSTALLATION_CHECK.get().map(|it| it()).unwrap_or_default()),
-    },
+    Check { kind: Kind::FeatureFailed, shown_by: SYSTEM, run: |it| Ok((it.installation_check)()) },
 ];
-
-static INSTALLATION_CHECK: OnceLock<fn() -> Vec<Finding>> = OnceLock::new();
-
-/// Adds the check of the program's own installation, which only the program that has an installer can make. The first call counts.
-pub fn set_installation_check(check: fn() -> Vec<Finding>) {
-    INSTALLATION_CHECK.get_or_init(|| check);
-}
 
 /// A host may have no default route by design, so only an agent that has seen one reports its loss.
 fn check_default_route() -> Vec<Finding> {

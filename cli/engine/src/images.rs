@@ -41,8 +41,9 @@ use crate::filters::Filters;
 use crate::time::{parse_time_arg, rfc3339};
 #[doc(hidden)]
 pub use complete_archive::require_complete_archive;
+pub(crate) use compressed::decompress_archive;
 #[doc(hidden)]
-pub use compressed::{decompress_archive, decompress_verified_archive};
+pub use compressed::decompress_verified_archive;
 pub use skep_buildkit::{
     BuildKit, BuildPlace, BuildProgress, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
     StepCount, StepOutput,
@@ -430,8 +431,8 @@ mod tests {
 
         let mut filtered = PruneImages::default();
         filtered.filters.add("label", "a");
-        assert_eq!(engine.prune_images(&filtered).unwrap().images_deleted, []);
-        let deleted = engine.prune_images(&PruneImages::default()).unwrap().images_deleted;
+        assert_eq!(engine.prune_images(&filtered).unwrap().0.images_deleted, []);
+        let deleted = engine.prune_images(&PruneImages::default()).unwrap().0.images_deleted;
         assert_eq!(deleted, [docker::Deleted::Deleted(id.to_string())]);
     }
 }

@@ -135,7 +135,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] if the request is invalid, or the error that the swarm returns.
-    pub async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
+    pub(crate) async fn create_overlay(&self, request: &CreateRequest) -> Result<String> {
         let overlay_request = to_overlay_request(request)?;
         Ok(self.connect_to_local_agent().await?.create_network(overlay_request).await?.network.unwrap_or_default().id)
     }

@@ -103,7 +103,7 @@ impl NodeChange {
 }
 
 fn parse_role(role: &str) -> Result<NodeRole> {
-    NodeRole::of_word(&role.to_ascii_lowercase())
+    NodeRole::from_name(&role.to_ascii_lowercase())
         .ok_or_else(|| Error::bad_argument(format!("invalid role {role:?}, only worker and manager are supported")))
 }
 

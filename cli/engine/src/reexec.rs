@@ -102,6 +102,8 @@ fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
         exit_when_idle: true,
         stays: false,
         metrics: None,
+        binary: None,
+        image_gc: None,
         started: Box::new(|| ()),
     };
     let runtime = tokio::runtime::Runtime::new().map_err(|error| format!("cannot start the async runtime: {error}"))?;
@@ -110,5 +112,5 @@ fn run_agent(roots: Roots, log_level: &str) -> Result<(), String> {
     crate::agent::liveness().set_feature_error("watchdog", watchdog_result.err().map(|error| error.to_string()));
     let result = runtime.block_on(engine.serve_swarm(options));
     runtime.shutdown_background();
-    result.map_err(|error| format!("the agent exits: {}", crate::error::chain_of(&error)))
+    result.map(drop).map_err(|error| format!("the agent exits: {}", crate::error::chain_of(&error)))
 }

@@ -54,7 +54,7 @@ impl Binary {
     }
 
     /// The binary's architecture, as `uname -m` prints it; `None` if it is not an ELF file for an architecture that skep supports.
-    pub fn architecture(&self) -> Option<&'static str> {
+    pub(crate) fn architecture(&self) -> Option<&'static str> {
         // Bytes 18 and 19 are the ELF header's `e_machine` field (elf(5)).
         match (self.content.starts_with(b"\x7fELF"), self.content.get(18..20)) {
             (true, Some([62, 0])) => Some("x86_64"),
@@ -65,19 +65,11 @@ impl Binary {
 }
 
 impl Release {
-    /// Opens a release like [`Self::open_with_key`], with this host's release key if it has one.
-    ///
-    /// # Errors
-    /// As [`ReleaseKey::load`] and [`Self::open_with_key`].
-    pub fn open(directory: &Path) -> Result<Self> {
-        Self::open_with_key(directory, ReleaseKey::load(None)?.as_ref())
-    }
-
     /// Reads the list of checksums, which `key` must have signed.
     ///
     /// # Errors
     /// The checksum file is missing, lacks a valid signature, lists no tarball, or lists tarballs of several versions.
-    pub fn open_with_key(directory: &Path, key: Option<&ReleaseKey>) -> Result<Self> {
+    pub fn open(directory: &Path, key: Option<&ReleaseKey>) -> Result<Self> {
         let path = directory.join(CHECKSUMS);
         let checksums = input::read_file(&path).map_err(|error| {
             Error::bad_argument(format!(
@@ -189,7 +181,7 @@ mod tests {
     fn open(list: &[u8]) -> Result<Release> {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join(CHECKSUMS), list).unwrap();
-        Release::open_with_key(directory.path(), None)
+        Release::open(directory.path(), None)
     }
 
     #[test]

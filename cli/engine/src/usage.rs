@@ -32,7 +32,7 @@ impl Kind {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an unknown name.
-    pub fn of_word(name: &str) -> Result<Self> {
+    pub fn from_name(name: &str) -> Result<Self> {
         match name {
             "image" => Ok(Self::Image),
             "container" => Ok(Self::Container),

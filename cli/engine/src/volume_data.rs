@@ -4,13 +4,12 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use skep_cluster::api::{
-    BackupPolicy, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse, SnapshotRemoval, StartRestoreResponse,
+    BackupPolicy, CatalogEntry, CheckReport, ListCatalogResponse, SnapshotRemoval, StartRestoreResponse,
 };
-use skep_cluster::catalog::{Selection, Snapshot};
+use skep_cluster::catalog::Selection;
 use skep_worker::volume_data;
-pub use skep_worker::volume_data::{
-    HELPER_COMMAND, RepositoryFiles, RestoreOptions, Verification, VerifyOptions, run_helper,
-};
+pub(crate) use skep_worker::volume_data::run_helper;
+pub use skep_worker::volume_data::{RepositoryFiles, RestoreOptions, Verification, VerifyOptions};
 
 use crate::engine::Engine;
 use crate::error::Result;
@@ -38,33 +37,6 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`] if the volume does not exist. Also fails if the lock cannot be removed.
     pub fn unlock_volume(&self, name: &str) -> Result<()> {
         Ok(self.runtime()?.volumes().unlock(name)?)
-    }
-
-    /// Backs up a volume, creating the repository if needed. Hooks run in the only running container that uses the volume.
-    ///
-    /// # Errors
-    /// The volume or the repository cannot be used, or a hook fails. Consistency `stop` is refused while a writer is running.
-    pub fn back_up_volume(
-        &self,
-        name: &str,
-        repository: &RepositoryFiles,
-        policy: &BackupPolicy,
-    ) -> Result<BackupSnapshot> {
-        Ok(self.back_up_volume_with_note(name, repository, policy)?.0)
-    }
-
-    /// Like [`Self::back_up_volume`], but also returns the notes for the user, or an empty string.
-    ///
-    /// # Errors
-    /// Same errors as [`Self::back_up_volume`].
-    pub fn back_up_volume_with_note(
-        &self,
-        name: &str,
-        repository: &RepositoryFiles,
-        policy: &BackupPolicy,
-    ) -> Result<(BackupSnapshot, String)> {
-        let backup_result = self.back_up_volumes(&[name.to_owned()], repository, policy)?;
-        Ok((Snapshot::parse(&backup_result.entries[0]).to_api(), backup_result.notes.join("; ")))
     }
 
     /// Backs up several volumes at the same instant, as one snapshot set. If a retention policy is set, it also prunes the repository once
@@ -121,18 +93,10 @@ impl Engine {
         volume_data::verify_backup(&self.runtime()?, options, repository)
     }
 
-    /// The snapshots that skep has saved in a repository, oldest first.
+    /// As `list_backups`, with the tags, and with the IDs of the snapshots that are known to be damaged.
     ///
     /// # Errors
-    /// The repository cannot be opened or read.
-    pub fn list_backups(&self, repository: &RepositoryFiles) -> Result<Vec<BackupSnapshot>> {
-        volume_data::list_backups(repository)
-    }
-
-    /// As [`Self::list_backups`], with the tags, and with the IDs of the snapshots that are known to be damaged.
-    ///
-    /// # Errors
-    /// Same errors as [`Self::list_backups`].
+    /// Same errors as `list_backups`.
     pub fn list_backup_catalog(&self, repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
         volume_data::list_backup_catalog(repository)
     }
@@ -162,7 +126,8 @@ impl Engine {
         volume_data::prune_backups(repository)
     }
 
-    /// Downloads a snapshot of the swarm's state and its key to two new files with mode 0600.
+    /// Downloads a snapshot of the swarm's state and its key to two new files with mode 0600, and returns which one it chose. It searches
+    /// only the origins whose ID starts with `origin_prefix`.
     ///
     /// # Errors
     /// One of the files exists, no snapshot matches `snapshot_selector`, or the repository cannot be read.
@@ -170,26 +135,11 @@ impl Engine {
         &self,
         repository: &RepositoryFiles,
         snapshot_selector: &str,
-        file: &Path,
-        key_file: &Path,
-    ) -> Result<()> {
-        self.fetch_swarm_snapshot_from(repository, snapshot_selector, "", file, key_file).map(drop)
-    }
-
-    /// Downloads a snapshot of the swarm's state like [`Self::fetch_swarm_snapshot`], but searches only the snapshot chains (origins) whose
-    /// ID starts with `origin_prefix`. Returns the downloaded snapshot.
-    ///
-    /// # Errors
-    /// Same errors as [`Self::fetch_swarm_snapshot`].
-    pub fn fetch_swarm_snapshot_from(
-        &self,
-        repository: &RepositoryFiles,
-        snapshot_selector: &str,
         origin_prefix: &str,
         file: &Path,
         key_file: &Path,
     ) -> Result<Selection> {
-        volume_data::fetch_swarm_snapshot_from(
+        volume_data::fetch_swarm_snapshot(
             &self.runtime()?,
             repository,
             snapshot_selector,

@@ -68,15 +68,15 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log_flush_guard: L) -> Res
         // another agent before systemd restarted this one.
         stays: args.api || notify_socket.is_some(),
         metrics: args.metrics.clone(),
+        binary: Some(binary_path.clone()),
+        image_gc,
         started: Box::new(move || {
             if let Some(systemd_notifier) = ready_notifier {
                 systemd_notifier.notify_ready(watchdog_timeout);
             }
         }),
     };
-    let exit_reason = context::run_on_agent_runtime(async {
-        Ok(node.engine().serve_swarm_with_image_gc(agent_options, binary_path.clone(), image_gc).await?)
-    })?;
+    let exit_reason = context::run_on_agent_runtime(async { Ok(node.engine().serve_swarm(agent_options).await?) })?;
     if let Some(systemd_notifier) = systemd_notifier {
         systemd_notifier.stop_watchdog();
     }
@@ -91,7 +91,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log_flush_guard: L) -> Res
 }
 
 /// Completes an upgrade by restarting outdated API servers on a background thread. The new agent does this, because the agent that carried
-/// out `swarm upgrade` may be of any earlier version.
+/// out `swarm upgrade` is of the previous release.
 fn spawn_server_restart(binary: PathBuf) -> Result<()> {
     let restart_servers = move || match servers::restart_outdated(&binary) {
         Ok(warnings) => warnings.iter().for_each(|warning| tracing::warn!("{warning}")),

@@ -26,8 +26,7 @@ pub(super) fn prune(node: &Node, selection: PruneSelection, warning: &str, force
     }
     // `network prune` does not print the amount of reclaimed disk space.
     let frees_space = selection.containers.is_some() || selection.volumes.is_some() || selection.images.is_some();
-    let node_results =
-        context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes_with_notes(selection).await?) })?;
+    let node_results = context::block_on(async { Ok(node.engine().swarm().await?.prune_all_nodes(selection).await?) })?;
     let (reports, mut errors) = split_results(node_results);
     let mut reclaimed_bytes = 0_u64;
     for (hostname, NodePrune { report, kept: kept_volume_notes, .. }) in reports {

@@ -34,6 +34,11 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     let data_root_dir = environment::configured_roots()?.root;
     data_root::require_usable(&data_root_dir)?;
     let install_layout = Layout::detect_on_host(prefix)?;
+    // A package has replaced the binary already, and must not block the package manager.
+    let upgrade_check = match context::block_on(async { Ok(node.engine().check_upgradable().await?) }) {
+        Err(error) if !install_layout.is_packaged() => return Err(error.context("skep was not installed")),
+        upgrade_check => upgrade_check,
+    };
     let mut install_state = State::lock_and_load()?;
     let units_moved = install_files(&install_layout, args)?;
     install_state.create_settings_template()?;
@@ -63,9 +68,8 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     );
     warn_if_step_failed("provide /var/run/docker.sock", install_layout.link_docker_socket());
     systemd::reload_systemd_config()?;
-    if let Err(run_root_conflict) = node.engine().roots().check_run_root() {
-        let message =
-            format!("no service was started or restarted, and the agent may not start again: {run_root_conflict}");
+    if let Err(conflict) = upgrade_check.and_then(|()| Ok(node.engine().roots().check_run_root()?)) {
+        let message = format!("no service was started or restarted, and the agent may not start again: {conflict}");
         // Failing here stops `swarm upgrade` while the old agent still runs. A packaged installation does not fail, because that would
         // block the package manager.
         ensure!(install_layout.is_packaged(), "the files are installed, but {message}");

@@ -24,10 +24,11 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
         Command::Accept(args) => {
             return context::block_on(async {
                 let swarm = node.engine().swarm().await?;
-                let code =
-                    crate::failure::for_each_name_async(&args.routes, async |name| swarm.accept_route(name).await)
-                        .await;
-                swarm.take_warnings().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+                let mut warnings = Vec::new();
+                let accept =
+                    async |name: &str| swarm.accept_route(name).await.map(|new_warnings| warnings.extend(new_warnings));
+                let code = crate::failure::for_each_name_async(&args.routes, accept).await;
+                warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
                 code
             });
         }
@@ -90,7 +91,7 @@ fn renew_keys(node: &Node, args: Renew) -> Result<i32> {
     let route_list = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         swarm.renew_route_keys(&options, &mut print_outcome).await?;
-        Ok(swarm.list_routes(&filter::to_filters(&[])).await?)
+        Ok(swarm.list_routes(&filter::to_filters(&[]), false).await?)
     })?;
     // The warnings name the disconnected proxies, which still use the old certificate keys.
     for warning in &route_list.warnings {
@@ -106,8 +107,7 @@ fn print_access_log(node: &Node, args: &Logs) -> Result<()> {
 
 fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     let filters = filter::to_filters(&args.list.filter);
-    let route_list =
-        context::block_on(async { Ok(node.engine().swarm().await?.list_protected_routes(&filters, true).await?) })?;
+    let route_list = context::block_on(async { Ok(node.engine().swarm().await?.list_routes(&filters, true).await?) })?;
     let format = output::non_empty_format(args.list.format.as_deref());
     // A truncated name is of no use to a script.
     let should_truncate = !args.no_trunc && !args.list.quiet && matches!(format, None | Some("table"));
@@ -123,7 +123,7 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
             ("ERROR", "Error"),
         ],
         extra_columns: &[("HOST", "Host"), ("SERVICE", "Service"), ("PORT", "Port"), ("EXPIRES AT", "ExpiresAt")],
-        rows: route_list.routes.iter().map(|it| route_row(&it.route, &it.protection, should_truncate, now)).collect(),
+        rows: route_list.routes.iter().map(|it| route_row(it, should_truncate, now)).collect(),
     };
     table.print(format, args.list.quiet.then_some("Route"))?;
     for warning in &route_list.warnings {
@@ -132,11 +132,11 @@ fn list_routes(node: &Node, args: &ListFlags) -> Result<()> {
     Ok(())
 }
 
-fn route_row(route: &ListedRoute, protection: &str, should_truncate: bool, now: Timestamp) -> Value {
+fn route_row(route: &ListedRoute, should_truncate: bool, now: Timestamp) -> Value {
     let width = if should_truncate { NAME_WIDTH } else { usize::MAX };
     json!({
         "Route": human::ellipsis(&route.name, width),
-        "Protection": human::ellipsis(protection, width),
+        "Protection": human::ellipsis(&route.protection, width),
         "Host": route.host,
         "Service": route.service,
         "Port": route.port.map(|port| port.to_string()).unwrap_or_default(),
@@ -165,7 +165,7 @@ mod tests {
     fn route_table_truncates_names_but_not_errors() {
         let long = "x".repeat(500);
         let route = ListedRoute { name: long.clone(), error: long.clone(), ..ListedRoute::default() };
-        let row = |truncates| route_row(&route, "none", truncates, Timestamp::UNIX_EPOCH);
+        let row = |truncates| route_row(&route, truncates, Timestamp::UNIX_EPOCH);
         assert_eq!(row(true)["Error"], long);
         assert!(row(true)["Route"] != long && row(false)["Route"] == long);
     }

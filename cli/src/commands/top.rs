@@ -33,7 +33,7 @@ fn watch_task_usage(node: &Node, scope: UsageOf, names: &[String], flags: &TopFl
         while let Some((sample_index, usages)) = samples.next().await {
             let usages = usages?;
             if flags.no_stream {
-                // Limit the wait for complete usage, because a node on an earlier release of skep never reports usage.
+                // Limit the wait for complete usage, because a node that hangs never reports it.
                 if sample_index + 1 < SAMPLES_MAX && usages.iter().any(|usage| usage.measured < usage.running) {
                     continue;
                 }

@@ -1,4 +1,4 @@
-//! The protobuf codec for gRPC, with small initial buffers. `generator.rs` configures all services to use it.
+//! The protobuf codec for gRPC, with small initial buffers. `build.rs` configures all services to use it.
 
 use std::marker::PhantomData;
 

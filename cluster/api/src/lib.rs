@@ -1,6 +1,4 @@
-//! The swarm's protobuf messages and gRPC services, as the library exposes them, and the methods of those messages.
-//!
-//! These types never change. Where the protocol has grown since, they are views that omit the newer fields.
+//! The swarm's protobuf messages and gRPC services, and the methods of those messages.
 //!
 //! `skep-cluster` re-exports this crate as `api`. It is a separate crate so that an edit in `skep-cluster` does not recompile the generated
 //! code.
@@ -25,4 +23,4 @@ mod generated {
 
 pub use generated::*;
 pub use spliced::{EncodedChanges, SplicedAssignments};
-pub use volume::OperationPurpose;
+pub use volume::{OperationPurpose, matches_volume_pattern};

@@ -51,11 +51,6 @@ impl ProxyOptions {
         FrontSettings::parse(&self.trusted_from, &self.client_ip_header, &self.health_path)
     }
 
-    /// Whether any option is set that the proxies apply, as opposed to options that the leader applies.
-    pub fn affect_proxies(&self) -> bool {
-        !(self.trusted_from.is_empty() && self.health_path.is_empty() && self.fallback_cert_secret.is_empty())
-    }
-
     /// The ACME DNS solver with the longest domain that covers `host`, which is a host name or `*.DOMAIN`.
     pub fn dns_solver_for(&self, host: &str) -> Option<&DnsSolver> {
         let covers_host = |domain: &str| {

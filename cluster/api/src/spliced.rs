@@ -9,7 +9,6 @@ pub type EncodedChanges = std::sync::Arc<Vec<u8>>;
 /// An [`AssignmentsMessage`] whose trailing changes are already encoded. Protobuf merges concatenated messages,
 /// appending their repeated fields.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct SplicedAssignments {
     /// The assignments message. On the receiving node, it includes the shared changes too.
     pub message: AssignmentsMessage,

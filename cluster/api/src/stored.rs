@@ -9,6 +9,12 @@ macro_rules! into_object {
                 Self::$name(message.into())
             }
         }
+
+        impl From<crate::$name> for crate::Object {
+            fn from(message: crate::$name) -> Self {
+                Object::from(message).into()
+            }
+        }
     )*};
 }
 
@@ -16,12 +22,12 @@ into_object! { VolumeCopy VolumeOperation RouteCertificate RouteAuthority }
 
 impl From<Object> for crate::Object {
     fn from(store_object: Object) -> Self {
-        Self { object: Some(store_object), record: None }
+        Self { object: Some(store_object), ..Self::default() }
     }
 }
 
 impl From<crate::Record> for crate::Object {
     fn from(store_record: crate::Record) -> Self {
-        Self { object: None, record: Some(Box::new(store_record)) }
+        Self { record: Some(Box::new(store_record)), ..Self::default() }
     }
 }

@@ -8,7 +8,6 @@ use crate::{VolumeCopy, VolumeOperation, VolumeOperationKind, VolumePhase};
 /// This enum exists because no variants can be added to [`VolumeOperationKind`]. A backup check or verification is therefore stored with
 /// the prune kind, and the operation's `series` field holds the [name](Self::name) of its real purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum OperationPurpose {
     /// Moves volumes to another node.
     Move,
@@ -109,11 +108,6 @@ impl VolumeOperation {
         matches!(self.kind(), VolumeOperationKind::Backup | VolumeOperationKind::SwarmBackup)
     }
 
-    /// A key that is equal for the successive runs of one backup.
-    pub fn history_key(&self) -> (VolumeOperationKind, &[String], &str, &str) {
-        (self.kind(), &self.volumes, &self.series, self.target())
-    }
-
     /// The kind of the operation, as a noun.
     pub fn kind_name(&self) -> &'static str {
         self.purpose().name()
@@ -164,5 +158,20 @@ impl VolumeOperation {
         if !self.note.contains(note) {
             self.note = if self.note.is_empty() { note.to_owned() } else { format!("{}; {note}", self.note) };
         }
+    }
+}
+
+impl crate::KeptVolumes {
+    /// Why no prune may remove this node's volume, if it is protected.
+    pub fn reason_to_keep(&self, name: &str) -> Option<String> {
+        self.names.iter().find(|(pattern, _)| matches_volume_pattern(pattern, name)).map(|(_, reason)| reason.clone())
+    }
+}
+
+/// Whether a volume's name matches a pattern, in which one `*` stands for any text.
+pub fn matches_volume_pattern(pattern: &str, name: &str) -> bool {
+    match pattern.split_once('*') {
+        Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
+        None => pattern == name,
     }
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::ManagerLink;
+use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{DrainedRequest, SessionMessage};
 use crate::env::Clock;
 use crate::executor::Controller;
 use crate::model::TaskId;
-use crate::proto::dispatcher_client::DispatcherClient;
 use crate::transport::ConnectionKind;
 
 /// Grace period for packets sent before every node stopped routing to the task: they may be queued on busy hosts, and

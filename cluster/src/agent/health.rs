@@ -10,11 +10,11 @@ use skep_common::duration::nanoseconds;
 
 use super::worker::LocalTasks;
 use crate::api::NodeHealth;
+use crate::api::{NodeFinding, NodeFindings};
 use crate::env::{AgentEnv, Clock};
 use crate::executor::{Executor, ExecutorError, Finding, NetworkConfigResult, NodeNetwork};
 use crate::model::{Node, NodeCondition};
 use crate::node_reports::{bounded, bounded_findings, bounded_text};
-use crate::proto::{NodeFinding, NodeFindings};
 use crate::timing::Timing;
 
 /// Network changes that keep failing for this many milliseconds (before the time scale is applied) are reported.

@@ -199,7 +199,7 @@ impl Agent {
                 }
             }
             // Jitter, so that the agents of a lost manager do not all reconnect at once.
-            let reconnect_delay = backoff.mul_f64(self.config.env.chance.within(0.5..1.0));
+            let reconnect_delay = backoff.mul_f64(self.config.env.random.within(0.5..1.0));
             backoff = (backoff * 2).min(BACKOFF_MAX);
             clock.sleep(reconnect_delay).await;
         }

@@ -42,7 +42,7 @@ impl SecretCache {
     pub(super) fn registry_credentials_for(&self, container: &ContainerSpec) -> Result<String, MissingBlob> {
         let id = &container.registry_login;
         if id.is_empty() {
-            // Older releases store the credentials in the spec.
+            // A stored spec may hold the credentials itself.
             return Ok(container.registry_auth.clone());
         }
         let credentials = self.0.get(&(id.clone(), 0)).map(|login| String::from_utf8_lossy(&login.data).into_owned());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 use super::meter::UsageSampler;
 use super::network::DataPlaneStatus;
@@ -18,16 +18,18 @@ use super::reporter::Reporter;
 use super::task::Shared;
 use super::worker::{LocalTasks, Worker};
 use super::{AgentConfig, ManagerLink};
-use crate::env::AgentEnv;
-use crate::model::{NodeCondition, NodeDescription, Task, TaskId, TaskReport};
-use crate::proto::dispatcher_client::DispatcherClient;
-use crate::proto::{
+use crate::api::GetRootCaRequest;
+use crate::api::ca_client::CaClient;
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::{
     AppliedRequest, AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest, TaskStatusUpdate,
     TellUsageRequest, UpdateTaskStatusRequest,
 };
-use crate::store::LEVEL;
+use crate::env::AgentEnv;
+use crate::model::{NodeCondition, NodeDescription, Task, TaskId, TaskReport};
 use crate::timing::usage_sample_intervals;
 use crate::transport::ConnectionKind;
+use crate::version::{self, LEVEL};
 
 /// The message size limit. The network tables of a large swarm come in one message. So do all routes and certificates, because a proxy must
 /// never serve only some routes.
@@ -63,6 +65,9 @@ pub(super) enum SessionError {
     /// A manager rejected the request, or the connection broke.
     #[error("{}", crate::transport::describe_status(.0))]
     Refused(Box<Status>),
+    /// The managers run a release that this one does not work with.
+    #[error(transparent)]
+    TooOld(crate::Error),
     /// A manager did not respond.
     #[error("the manager did not answer {0} in time")]
     Timeout(&'static str),
@@ -131,8 +136,9 @@ async fn register_and_run_session(
     worker: &mut Worker,
     on_registered: impl FnOnce(),
 ) -> Result<Infallible, SessionError> {
-    let mut client = DispatcherClient::new(config.managers.channel(ConnectionKind::Calls).await?)
-        .max_decoding_message_size(MESSAGE_MAX);
+    let channel = config.managers.channel(ConnectionKind::Calls).await?;
+    check_managers(config, channel.clone()).await?;
+    let mut client = DispatcherClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
     // A node registers even if it cannot describe itself.
     let description =
         crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
@@ -145,7 +151,7 @@ async fn register_and_run_session(
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
-        disk_trouble: unready_reason,
+        unready_reason: unready_reason,
         condition: Some(condition.into()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
@@ -209,6 +215,15 @@ async fn register_and_run_session(
     }
 }
 
+/// Refuses managers that are too old. This comes before the registration, because they would assign tasks to a registered node.
+async fn check_managers(config: &AgentConfig, channel: Channel) -> Result<(), SessionError> {
+    let check = async {
+        let response = CaClient::new(channel.clone()).get_root_ca(GetRootCaRequest {}).await?;
+        Ok(tonic::Response::new(version::check_managers(response.get_ref(), channel).await))
+    };
+    call_with_timeout(config, "the check of its release", check).await?.map_err(SessionError::TooOld)
+}
+
 /// Cancel-safe: polling a stream consumes a message only when it returns that message.
 async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, SessionError> {
     stream.message().await?.ok_or(SessionError::Ended)
@@ -244,7 +259,7 @@ async fn send_heartbeats(
             network_report,
             usage: task_usage,
             busy_quarters,
-            disk_trouble: unready_reason,
+            unready_reason: unready_reason,
             condition: Some(condition.into()),
             restart_pending,
             health: Some(config.health.report(&config.env)),
@@ -286,7 +301,8 @@ async fn report_usage(
     session_id: &str,
     local_tasks: LocalTasks,
 ) -> Infallible {
-    let is_watched = |message: &Option<SessionMessage>| message.as_ref().is_some_and(|message| message.is_looked_at);
+    let is_watched =
+        |message: &Option<SessionMessage>| message.as_ref().is_some_and(|message| message.is_usage_watched);
     let (mut session, clock) = (config.session.subscribe(), &config.env.clock);
     loop {
         // Cannot fail: `config` holds the sender.
@@ -318,7 +334,7 @@ pub(super) async fn announce_stop(config: &AgentConfig, worker: &Worker, shuts_d
             session_id,
             returns: true,
             shuts_down,
-            disk_trouble: unready_reason,
+            unready_reason: unready_reason,
             condition: Some(condition.into()),
             ..HeartbeatRequest::default()
         };
@@ -387,8 +403,6 @@ async fn acknowledge_applied_assignments(
             let request = AppliedRequest { session_id: session_id.to_owned(), set: assignment_set.name.clone() };
             match call_with_timeout(config, "an acknowledgement of assignments", client.applied(request)).await {
                 Ok(_) => acknowledged_set = Some(assignment_set.name),
-                // The leader runs an older skep version that does not support assignment acknowledgements, so stop sending them.
-                Err(SessionError::Refused(status)) if status.code() == Code::Unimplemented => break,
                 Err(error) => return error,
             }
         }
@@ -416,7 +430,7 @@ fn to_status_update((id, report): &(TaskId, TaskReport)) -> TaskStatusUpdate {
 /// is open, because switching managers would disconnect the attached clients.
 async fn wait_for_better_manager(
     managers: &dyn ManagerLink,
-    AgentEnv { clock, chance: rng, .. }: &AgentEnv,
+    AgentEnv { clock, random: rng, .. }: &AgentEnv,
     session_id: &str,
     open_tunnels: &watch::Sender<()>,
 ) -> SessionError {
@@ -476,7 +490,7 @@ mod tests {
     #[test]
     fn session_error_is_forbidden_for_removed_node_but_not_demoted_manager() {
         assert!(SessionError::from(Status::permission_denied("removed")).is_forbidden());
-        let demoted = crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
+        let demoted = crate::error::status_with_kind(tonic::Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
         assert!(!SessionError::from(demoted).is_forbidden());
     }
 

@@ -115,8 +115,7 @@ fn action_after_container_exit(task: &Task, observation: &ContainerObservation, 
 
 /// Why a container that was not asked to stop has failed.
 pub(super) fn exit_reason(observation: &ContainerObservation) -> TaskReason {
-    // The error strings `MACHINE_WENT_DOWN` and `LEASE_EXPIRED` are part of the container state format, which shims of earlier releases
-    // write too.
+    // The error strings `MACHINE_WENT_DOWN` and `LEASE_EXPIRED` are part of the container state format.
     match observation.error.as_deref() {
         _ if !observation.exists => TaskReason::ContainerLost,
         _ if observation.container.oom_killed => TaskReason::OutOfMemory,

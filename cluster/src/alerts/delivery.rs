@@ -9,9 +9,9 @@ use hyper::StatusCode;
 use super::format::{self, Message};
 use super::settings::Settings;
 use super::url;
+use crate::api::{Alert, AlertTarget, StoreAction};
 use crate::env::Clock;
 use crate::executor::{WebhookResponse, WebhookSender};
-use crate::proto::{Alert, AlertTarget, StoreAction};
 use crate::store::View;
 use crate::store::alerts::is_heartbeat;
 

@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use skep_common::duration::{SECOND_NS, display};
 use skep_common::names::{check_swarm_name, short_id};
 
+use crate::api::{AlertSettings, StoreAction};
 use crate::error::Error;
-use crate::proto::{AlertSettings, StoreAction};
 use crate::store::View;
 
 const KEY: &str = "swarm";

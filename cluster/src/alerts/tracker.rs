@@ -9,8 +9,8 @@ use skep_common::duration::SECOND_NS;
 use skep_common::human::ellipsis;
 
 use super::settings::Settings;
+use crate::api::{Alert, Problem, StoreAction};
 use crate::problems::{Kind, row_of};
-use crate::proto::{Alert, Problem, StoreAction};
 use crate::store::alerts::{alert_key, is_heartbeat};
 use crate::store::{View, remove_record};
 
@@ -325,7 +325,7 @@ fn shortened(problem: &Problem) -> Problem {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{AlertTarget, StoreTransaction};
+    use crate::api::{AlertTarget, StoreTransaction};
 
     fn at(seconds: i64) -> Time {
         Time { wall_ns: seconds * SECOND_NS, monotonic_ns: seconds * SECOND_NS }

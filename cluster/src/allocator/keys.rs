@@ -49,8 +49,8 @@ pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, d
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Network, NetworkSpec};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

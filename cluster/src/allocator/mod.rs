@@ -15,7 +15,7 @@ mod parts;
 pub(crate) mod ports;
 mod tasks;
 
-use crate::proto::StoreAction;
+use crate::api::StoreAction;
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{AllocationLock, ChangeReader, View};
 use addresses::AddressSpaces;

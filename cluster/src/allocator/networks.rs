@@ -225,8 +225,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{NetworkSpec, Node, NodeDescription};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

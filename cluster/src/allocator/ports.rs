@@ -108,8 +108,8 @@ fn service_id_and_name(service: &Service) -> (ServiceId, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Endpoint, EndpointSpec, ListenedPort, NetworkReport, Node, PublishMode, ServiceSpec};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

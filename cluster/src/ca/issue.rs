@@ -26,7 +26,7 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// A root certificate with its key, PEM.
 #[derive(Clone)]
-pub struct RootKey {
+pub(crate) struct RootKey {
     /// The certificate, in PEM format.
     pub cert_pem: String,
     /// The private key, as PKCS #8 PEM.
@@ -37,7 +37,7 @@ pub struct RootKey {
 ///
 /// # Errors
 /// If the key or the certificate cannot be generated.
-pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
+pub(crate) fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     let to_ca_error = |source| CaError::Make { what: "the root certificate", source };
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(to_ca_error)?;
     let mut params = CertificateParams::default();
@@ -119,7 +119,7 @@ fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
 ///
 /// # Errors
 /// If the CSR or the root is invalid.
-pub fn sign_node(
+pub(crate) fn sign_node(
     root: &RootKey,
     request_pem: &str,
     node: &Caller,

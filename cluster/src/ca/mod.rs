@@ -13,12 +13,13 @@ mod unlock;
 pub(crate) use self::token_auth::is_expired_or_used_up;
 pub(crate) use external::{ExternalCaClient, external_ca_urls, fill_in_ca_certs, validate_external_ca};
 pub(crate) use issue::ROOT_VALIDITY;
-pub use issue::{RootKey, new_root, sign_node};
+pub(crate) use issue::sign_node;
+pub(crate) use issue::{RootKey, new_root};
 pub(crate) use renew::{
     certificate_validity_period, check_certificate_valid_now, choose_renewal_time, validity_error,
     verify_issued_certificate,
 };
-pub use request::NodeKey;
+pub(crate) use request::NodeKey;
 pub(crate) use request::{IssuedCertificate, JoinParams, fetch_root_certificate, request_certificate};
 pub use rotation::name_and_key;
 pub(crate) use rotation::{
@@ -37,7 +38,7 @@ use std::time::Duration;
 use skep_common::ErrorKind;
 
 /// The default validity of a node certificate.
-pub const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
+pub(crate) const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The shortest validity that a swarm may configure.
 pub(crate) const NODE_VALIDITY_MIN: Duration = Duration::from_secs(3600);
 

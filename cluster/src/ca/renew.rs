@@ -11,7 +11,7 @@ use time::format_description::well_known::Rfc3339;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::CaError;
-use crate::env::{Chance, Clock};
+use crate::env::{Clock, Random};
 use crate::transport;
 use crate::transport::{Caller, Credentials, WireError};
 
@@ -97,7 +97,7 @@ fn format_rfc3339(time: SystemTime) -> String {
 }
 
 /// When to start renewing a certificate with this validity period.
-pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, rng: &dyn Chance) -> SystemTime {
+pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, rng: &dyn Random) -> SystemTime {
     let lifetime = validity.end.duration_since(validity.start).unwrap_or_default();
     validity.start + lifetime.mul_f64(rng.within(0.5..0.8))
 }

@@ -19,7 +19,7 @@ use crate::timing::Timing;
 use crate::transport::{bootstrap_client_config, channel_with_tls_config};
 
 /// A node's key and its CSR, in PEM.
-pub struct NodeKey {
+pub(crate) struct NodeKey {
     /// The private key, as PKCS #8 PEM.
     pub key_pem: String,
     /// The certificate signing request, as PKCS #10 PEM. Only its public key is used.
@@ -31,7 +31,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// If the key or its CSR cannot be generated.
-    pub fn generate() -> Result<Self, CaError> {
+    pub(crate) fn generate() -> Result<Self, CaError> {
         let generation_error = |source| CaError::Make { what: "the node's key", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
         let mut params = CertificateParams::default();
@@ -57,7 +57,7 @@ pub(crate) struct IssuedCertificate {
 /// Fetches the root certificate (PEM) of the swarm at `addr` and compares it with the token.
 ///
 /// # Errors
-/// If the manager is unreachable, or the certificate does not match the token.
+/// If the manager is unreachable or too old, or the certificate does not match the token.
 pub(crate) async fn fetch_root_certificate(
     addr: &str,
     token: &JoinToken,
@@ -65,8 +65,10 @@ pub(crate) async fn fetch_root_certificate(
     clock: &Arc<dyn Clock>,
 ) -> Result<Vec<u8>, CaError> {
     let channel = channel_with_tls_config(addr, timing, clock, bootstrap_client_config(clock)?)?;
-    let result = CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await;
-    let root = result.map_err(|status| to_ca_error(addr, &status))?.into_inner().cert_pem;
+    let result = CaClient::new(channel.clone()).get_root_ca(GetRootCaRequest {}).await;
+    let response = result.map_err(|status| to_ca_error(addr, &status))?.into_inner();
+    crate::version::check_managers(&response, channel).await.map_err(|error| to_ca_error(addr, &error.into()))?;
+    let root = response.cert_pem;
     // Any additional certificate would be trusted too, although the token does not cover it.
     let is_single_certificate = CertificateDer::pem_slice_iter(&root).count() == 1;
     if !is_single_certificate || root_certificate_digest(&root)? != token.digest {

@@ -373,15 +373,12 @@ mod tests {
                 create(node("b", others)),
             ];
             let mut view = View::default();
-            view.apply_transaction(&crate::proto::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
+            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
                 .unwrap();
             let decision = RootRotationReconciler.decide(&view, 2, &mut String::new);
             for actions in decision.changes {
-                view.apply_transaction(
-                    &crate::proto::StoreTransaction { actions, time_ns: 2, ..Default::default() },
-                    2,
-                )
-                .unwrap();
+                view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 2, ..Default::default() }, 2)
+                    .unwrap();
             }
             view.cluster().unwrap().root_ca.clone().unwrap()
         };
@@ -400,7 +397,7 @@ mod tests {
             let status = NodeStatus { state, since_ns, ..NodeStatus::default() };
             let node = Node { id: "n".into(), status, ..Node::default() };
             let (actions, mut view) = (vec![create(cluster.clone()), create(node)], View::default());
-            view.apply_transaction(&crate::proto::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1)
+            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1)
                 .unwrap();
             let decision = RootRotationReconciler.decide(&view, now_ns, &mut String::new);
             (decision.changes.len(), decision.wake_at)

@@ -86,7 +86,7 @@ impl CaService {
                 self.check_join_rate()?;
             }
             let node = Caller {
-                node_id: self.env.chance.id().into(),
+                node_id: self.env.random.id().into(),
                 role: entry.role,
                 cluster_id: cluster.id.to_string(),
                 addr: peer.as_ref().filter(|peer| peer.caller.is_none()).and_then(|peer| peer.addr),
@@ -135,6 +135,7 @@ impl Ca for CaService {
         // The root certificate whose digest is in the join tokens.
         Ok(Response::new(GetRootCaResponse {
             cert_pem: root.map_or_else(|| self.root.clone(), |root_ca| root_ca.cert_pem.clone()),
+            swarm_level: view.cluster().map_or(0, |cluster| cluster.level),
         }))
     }
 
@@ -259,8 +260,8 @@ fn node_certificate_validity(cluster: &Cluster) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
     use crate::ca::certificate_validity_period;
-    use crate::proto::{StoreAction, StoreTransaction};
 
     fn view(role: NodeRole, removed: bool) -> View {
         let now = SystemTime::now();

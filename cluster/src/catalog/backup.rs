@@ -32,7 +32,6 @@ pub struct BackupRequest<'a> {
 
 /// How to save one snapshot.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct SnapshotPlan {
     /// The snapshot's tags.
     pub tags: Vec<String>,

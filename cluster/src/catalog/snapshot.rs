@@ -87,12 +87,12 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Whether release 0.2.0 saved this snapshot, so that its owner is unknown.
-    pub fn is_legacy(&self) -> bool {
+    pub(crate) fn is_legacy(&self) -> bool {
         self.sequence == 0
     }
 
     /// Whether this is a snapshot of the swarm's state.
-    pub fn is_swarm(&self) -> bool {
+    pub(crate) fn is_swarm(&self) -> bool {
         self.has_tag("swarm")
     }
 

@@ -7,8 +7,8 @@ use super::driver::{Driver, Interrupted};
 use super::failure::{Failure, is_account_lost};
 use super::plan::after;
 use super::settings::AcmeSettings;
+use crate::api::{BoundAccount, RouteAuthority, StoreAction};
 use crate::executor::{AccountBinding, AcmeAccount, AcmeError, AcmeServer};
-use crate::proto::{BoundAccount, RouteAuthority, StoreAction};
 use crate::store::{View, create, update};
 
 /// An ACME account younger than this is never replaced. Let's Encrypt allows ten registrations in three hours.

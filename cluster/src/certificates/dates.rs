@@ -5,7 +5,7 @@ use skep_common::duration::SECOND_NS;
 
 use super::bundle::renewal_time_ns;
 use super::settings::AcmeSettings;
-use crate::proto::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
+use crate::api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
 use crate::store::{View, update};
 
 /// The clock difference between two leaders below which stored deadlines are not corrected, because that is not worth a write.

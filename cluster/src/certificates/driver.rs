@@ -15,9 +15,9 @@ use super::failure::{Failure, may_be_lag};
 use super::plan::{AcmeJob, Plan, decide};
 use super::settings::AcmeSettings;
 use super::{Proxies, spares};
+use crate::api::{ObjectKind, RouteCertificate, StoreAction};
 use crate::env::AgentEnv;
 use crate::executor::{AcmeClient, AcmeError, DnsClient};
-use crate::proto::{ObjectKind, RouteCertificate, StoreAction};
 use crate::routes::RouteResolver;
 use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
 

@@ -7,11 +7,11 @@ use x509_parser::pem::parse_x509_pem;
 use super::bundle::{Bundle, parse_bundle};
 use super::driver::record_of;
 use super::{spares, withdrawn};
-use crate::error::Error;
-use crate::executor::is_staging_directory;
-use crate::proto::{
+use crate::api::{
     CertificateImport, ImportCertificateRequest, ImportCertificateResponse, RouteCertificate, StoreAction,
 };
+use crate::error::Error;
+use crate::executor::is_staging_directory;
 use crate::routes::RouteResolver;
 use crate::store::View;
 

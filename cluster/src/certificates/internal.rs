@@ -7,9 +7,9 @@ use skep_common::ErrorKind;
 use super::driver::{Driver, Interrupted};
 use super::failure::Failure;
 use super::{spares, store_error, x509};
+use crate::api::{RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::Clock;
 use crate::error::Error;
-use crate::proto::{RouteAuthority, RouteCertificate, StoreAction};
 use crate::store::{Store, View, create};
 
 /// Loads the internal CA, creating it if there is none. Concurrent callers all get the CA that was stored first.

@@ -42,10 +42,10 @@ pub(crate) use self::bundle::parse_bundle;
 pub(crate) use self::fallback::{fallback_certificate, fallback_warning};
 pub(crate) use self::report::{status, warnings};
 pub(crate) use self::rotation::KeyRotation;
+use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
 use crate::env::{AgentEnv, Clock};
 use crate::error::Error;
 use crate::executor::{AcmeClient, DnsClient};
-use crate::proto::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
 use crate::store::{ProposeError, Store, View, update};
 
 /// Lets the swarm leader wait until the nodes' HTTP proxies have applied a configuration change.

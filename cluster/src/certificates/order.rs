@@ -203,7 +203,7 @@ impl Driver {
             Ok(Some(renewal_info)) => {
                 let renewal_window = renewal_info.window_ns;
                 if !renewal_window.is_empty() && renewal_window.end < record.renew_at_ns {
-                    let offset = self.env.chance.number() % renewal_window.end.abs_diff(renewal_window.start);
+                    let offset = self.env.random.number() % renewal_window.end.abs_diff(renewal_window.start);
                     record.renew_at_ns = renewal_window.start.saturating_add_unsigned(offset);
                 }
                 renewal_info.retry_after.clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)

@@ -67,7 +67,7 @@ impl Plan {
         now_ns: i64,
     ) -> Option<AcmeJob> {
         let keeps_production_cert = settings.preserves(record, now_ns);
-        if !settings.can_validate(&record.id) || (keeps_production_cert && !spares::are_supported(view)) {
+        if !settings.can_validate(&record.id) {
             return None;
         }
         let candidates =

@@ -22,14 +22,14 @@ use super::{
     Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error, withdrawn,
 };
 use crate::api::route_keys_server::RouteKeys;
-use crate::env::AgentEnv;
-use crate::error::Error;
-use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
-use crate::proto::{
+use crate::api::{
     DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
     ListRouteKeysResponse, ObjectKind, RetiredAccount, RotateRouteCaRequest, RouteAuthority, RouteCertificate,
     RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
 };
+use crate::env::AgentEnv;
+use crate::error::Error;
+use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
 use crate::routes::RouteResolver;
 use crate::store::{Store, View, remove, remove_record, update};
 
@@ -97,15 +97,10 @@ impl KeyRotation {
         let new_account = register_result.map_err(|error| {
             registration_error(Failure::registration(error, external_account_binding.is_some()).message)
         })?;
-        let store_supports_records = spares::are_supported(view);
-        if !store_supports_records && new_account.url != old_account.url {
-            self.deactivate(old_account).await?;
-        }
         decide_and_commit(&*self.driver.store, |view| {
             let mut actions = store_account(view, &new_account, &email, external_account_binding.as_ref());
             // Retire the old account only if its URL differs, because an ACME server that has lost its data may assign the same URL again.
             if let Some(account_record) = view.route_authorities().get(directory)
-                && store_supports_records
                 && !account_record.account_url.is_empty()
                 && account_record.account_url != new_account.url
             {

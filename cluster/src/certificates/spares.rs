@@ -6,20 +6,14 @@
 use std::cmp::Reverse;
 
 use super::driver::put;
-use crate::proto::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
-use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+use crate::api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
+use crate::store::{View, remove_record};
 
 /// The maximum number of spare certificates per host.
 const SPARES_MAX: usize = 4;
 
 pub(super) fn of<'a>(view: &'a View, host: &str) -> &'a [RouteCertificate] {
     view.record::<SpareCertificates>(host).map_or(&[], |spares| &spares.certificates)
-}
-
-/// Returns whether the swarm's store can hold spare TLS certificates. They are stored as generic records, which managers running skep 0.2.0
-/// do not support.
-pub(super) fn are_supported(view: &View) -> bool {
-    require_min_schema_level(view, RECORDS_SINCE, "spare certificates").is_ok()
 }
 
 /// Whether the certificate is from an ACME server, and has not expired.
@@ -57,7 +51,7 @@ pub(super) fn replace(
     let spares_action = if certificates.is_empty() {
         discard(view, &served_certificate.id)
     } else {
-        (certificates != stored_spares && are_supported(view))
+        (certificates != stored_spares)
             .then(|| view.put_record(&served_certificate.id, SpareCertificates { certificates }))
     };
     [put(served_certificate)].into_iter().chain(spares_action).collect()

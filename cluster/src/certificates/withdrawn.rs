@@ -10,7 +10,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use super::plan::after;
 use super::{sha256_base64url, spares};
-use crate::proto::{RouteAuthority, StoreAction, WithdrawnKey};
+use crate::api::{RouteAuthority, StoreAction, WithdrawnKey};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
 /// How long a withdrawn key is remembered, counted from the expiry of its certificate.
@@ -19,9 +19,6 @@ const RETENTION: Duration = Duration::from_hours(365 * 24);
 /// Returns store actions that record the keys of `host`'s ACME certificates as withdrawn, which blocks importing them again. The actions
 /// also delete `WithdrawnKey` records that are past their retention period.
 pub(super) fn add(view: &View, host: &str, now_ns: i64) -> Vec<StoreAction> {
-    if !spares::are_supported(view) {
-        return Vec::new();
-    }
     let served_certificate = view.route_certificates().get(host).map(AsRef::as_ref);
     let acme_certificates = spares::of(view, host)
         .iter()

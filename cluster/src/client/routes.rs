@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
-use prost::Message;
-use skep_common::ErrorKind;
 
-use super::volumes::{calls, unwrap_response};
+use super::volumes::calls;
 use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::route_keys_client::RouteKeysClient;
-use crate::error::Error;
-use crate::proto::routes_client::RoutesClient;
-use crate::proto::{
+use crate::api::routes_client::RoutesClient;
+use crate::api::{
     AcceptRouteRequest, DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest,
     ImportCertificateResponse, ListRefusedPortsRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest,
     RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
 };
+use crate::error::Error;
 
 calls! {
     RouteKeysClient:
@@ -39,41 +37,30 @@ impl Client {
     /// All routes, with their certificates and errors.
     ///
     /// # Errors
-    /// The leader is unreachable. The kind is `NotSupported` if its release has no routes.
+    /// The leader is unreachable.
     pub async fn list_routes(&self) -> Result<crate::api::ListRoutesResponse, Error> {
-        Ok(self.list_protected_routes().await?.0)
-    }
-
-    /// Like [`Client::list_routes`], with each route's protection. That is empty if the leader's release does not report it.
-    ///
-    /// # Errors
-    /// As for [`Client::list_routes`].
-    pub async fn list_protected_routes(&self) -> Result<(crate::api::ListRoutesResponse, Vec<String>), Error> {
         let mut client = RoutesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let list = unwrap_response(client.list_routes(ListRoutesRequest {}).await, "a manager")?;
-        let public_list = Message::decode(list.encode_to_vec().as_slice());
-        let public_list = public_list.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
-        Ok((public_list, list.routes.into_iter().map(|route| route.protection).collect()))
+        Ok(client.list_routes(ListRoutesRequest {}).await?.into_inner())
     }
 
-    /// Serves a route as the specs declare it now, without what the swarm has kept from before.
+    /// Serves a route as the specs declare it now, without what the swarm has kept from before. Returns the warnings.
     ///
     /// # Errors
     /// As for [`Client::list_routes`], or there is no such route.
-    pub async fn accept_route(&self, name: &str) -> Result<(), Error> {
+    pub async fn accept_route(&self, name: &str) -> Result<Vec<String>, Error> {
         let request = AcceptRouteRequest { name: name.to_owned() };
-        let response = RoutesClient::new(self.channel.clone()).accept_route(request).await;
-        unwrap_response(response.inspect(|response| self.keep_warnings(response)), "a manager").map(drop)
+        let response = RoutesClient::new(self.channel.clone()).accept_route(request).await?;
+        Ok(crate::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner().warnings)
     }
 
     /// Connects to the route ports of converged services. Returns an error text for each service ID and port that every task refuses.
     ///
     /// # Errors
-    /// The leader is unreachable. The kind is `NotSupported` if its release is older than 0.3.0.
+    /// The leader is unreachable.
     pub async fn refused_ports(&self, service_ids: Vec<String>) -> Result<BTreeMap<(String, u32), String>, Error> {
         let request = ListRefusedPortsRequest { service_ids };
         let response = RoutesClient::new(self.channel.clone()).list_refused_ports(request).await;
-        let ports = unwrap_response(response, "a manager")?.ports;
+        let ports = response?.into_inner().ports;
         Ok(ports.into_iter().map(|it| ((it.service_id, it.port), it.error)).collect())
     }
 
@@ -83,7 +70,7 @@ impl Client {
     /// As for [`Client::list_routes`].
     pub async fn route_ca(&self) -> Result<String, Error> {
         let response = RoutesClient::new(self.channel.clone()).get_route_ca(GetRouteCaRequest {}).await;
-        Ok(unwrap_response(response, "a manager")?.cert_pem)
+        Ok(response?.into_inner().cert_pem)
     }
 
     /// Ends the back-off after a failed order for this host.
@@ -92,6 +79,6 @@ impl Client {
     /// As for [`Client::list_routes`], or no certificate is ordered for the host.
     pub async fn retry_certificate(&self, host: &str) -> Result<(), Error> {
         let request = RetryCertificateRequest { host: host.to_owned() };
-        unwrap_response(RoutesClient::new(self.channel.clone()).retry_certificate(request).await, "a manager").map(drop)
+        Ok(RoutesClient::new(self.channel.clone()).retry_certificate(request).await.map(drop)?)
     }
 }

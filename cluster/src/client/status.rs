@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 
-use super::volumes::{calls, unwrap_response};
+use super::volumes::calls;
 use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::status_control_client::StatusControlClient;
 use crate::api::{GetStatusRequest, GetStatusResponse};

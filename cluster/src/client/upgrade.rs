@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::{AgentChannel, Client, TARGET_NODE};
 use crate::api::upgrade_client::UpgradeClient;
@@ -15,30 +15,17 @@ use crate::executor::Rollback;
 const CHUNK_BYTES: usize = 255 << 10;
 
 impl Client {
-    /// Which binary a node runs and has installed; `None` if its agent has no `Upgrade` service, as in 0.1.0.
+    /// Which binary a node runs and has installed, and the state of its rollback.
     ///
     /// # Errors
     /// The node is unreachable, or refuses.
-    pub async fn binary_status(&self, node_id: &str) -> Result<Option<BinaryStatus>, Error> {
-        Ok(self.upgrade_status(node_id).await?.map(|(status, _)| status))
+    pub async fn upgrade_status(&self, node_id: &str) -> Result<(BinaryStatus, Rollback), Error> {
+        let response = self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await?;
+        let rollback_state = Rollback::read_from(response.metadata());
+        Ok((response.into_inner(), rollback_state))
     }
 
-    /// Returns [`Self::binary_status`] together with the node's rollback state.
-    ///
-    /// # Errors
-    /// The node is unreachable, or refuses.
-    pub async fn upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>, Error> {
-        match self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await {
-            Ok(status_response) => {
-                let rollback_state = Rollback::read_from(status_response.metadata());
-                Ok(Some((status_response.into_inner(), rollback_state)))
-            }
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            Err(status) => Err(status.into()),
-        }
-    }
-
-    /// The process ID of a node's agent; `None` before release 0.3.0.
+    /// The process ID of a node's agent.
     ///
     /// # Errors
     /// The node is unreachable, or refuses.
@@ -61,21 +48,12 @@ impl Client {
         Ok(())
     }
 
-    /// Has a node's agent execute the installed binary. Returns before it has done so.
+    /// Has a node's agent execute the installed binary, and returns before it has done so. If the new agent does not connect within
+    /// `limit`, the node restores its previous binary.
     ///
     /// # Errors
     /// The node is unreachable, or its binary does not run.
-    pub async fn restart_agent(&self, node_id: &str) -> Result<(), Error> {
-        self.upgrade_client().restart_agent(request_targeting_node(node_id, RestartAgentRequest {})?).await?;
-        Ok(())
-    }
-
-    /// Restarts a node's agent like [`Self::restart_agent`], with automatic rollback. If the new agent does not connect within `limit`, a
-    /// node that supports rollback restores its previous binary.
-    ///
-    /// # Errors
-    /// Same errors as [`Self::restart_agent`].
-    pub async fn restart_agent_within(&self, node_id: &str, limit: Duration) -> Result<(), Error> {
+    pub async fn restart_agent(&self, node_id: &str, limit: Duration) -> Result<(), Error> {
         let mut request = request_targeting_node(node_id, RestartAgentRequest {})?;
         request.metadata_mut().insert(Rollback::LIMIT_KEY, u64::try_from(limit.as_millis()).unwrap_or(u64::MAX).into());
         self.upgrade_client().restart_agent(request).await?;

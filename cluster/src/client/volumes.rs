@@ -1,12 +1,12 @@
 //! Calls about volumes and backups, through this manager's agent.
 
 use futures::future::BoxFuture;
-use tonic::{Code, Response, Status};
 
 use super::upgrade::request_targeting_node;
 use super::{Client, MESSAGE_BYTES_MAX};
 use crate::api::backup_control_client::BackupControlClient;
 use crate::api::node_volumes_client::NodeVolumesClient;
+use crate::api::volume_control_client::VolumeControlClient;
 use crate::api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, BackupTargetResponse,
     CancelOperationResponse, DescribeOperationResponse, ListBackupsResponse, ListCatalogResponse, ListVolumesRequest,
@@ -14,22 +14,22 @@ use crate::api::{
     RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationRequest, StartOperationResponse,
     StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, VolumeOperation,
 };
+use crate::api::{AssignVolumesRequest, CheckVolumesRequest, ServiceSpec};
 use crate::error::Error;
-use crate::proto::volume_control_client::VolumeControlClient;
-use crate::proto::{AssignVolumesRequest, CheckVolumesRequest, ServiceSpec};
 
 macro_rules! calls {
-    ($client:ident: $($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident;)*) => {
+    ($client:ident: $($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
         impl Client {$(
             $(#[$doc])*
             ///
             /// # Errors
-            /// The leader is unreachable, or refuses. The kind is `NotSupported` if its release has no such call.
+            /// The leader is unreachable, or refuses.
             pub fn $method(&self, request: $request) -> BoxFuture<'_, Result<$response, Error>> {
                 let mut client = $client::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 Box::pin(async move {
-                    let response = client.$method(request).await;
-                    unwrap_response(response.inspect(|response| self.keep_warnings(response)), "a manager")
+                    let response = client.$method(request).await?;
+                    $(let response = crate::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
+                    Ok(response.into_inner())
                 })
             }
         )*}
@@ -82,7 +82,7 @@ impl Client {
     /// problems with the volumes of these services, and of those whose names or IDs are in `services`.
     ///
     /// # Errors
-    /// The leader is unreachable. The kind is `NotSupported` if its release has no such call.
+    /// The leader is unreachable.
     pub async fn check_volumes(
         &self,
         specs: Vec<ServiceSpec>,
@@ -91,7 +91,7 @@ impl Client {
     ) -> Result<Vec<String>, Error> {
         let mut client = VolumeControlClient::new(self.channel.clone());
         let response = client.check_volumes(CheckVolumesRequest { specs, removed, services }).await;
-        Ok(unwrap_response(response, "a manager")?.warnings)
+        Ok(response?.into_inner().warnings)
     }
 
     /// Gives the replicas of a service, which need not exist yet, the `volumes` on `nodes`, in the order of their numbers. A replica that
@@ -101,8 +101,7 @@ impl Client {
     /// The leader is unreachable, or a node does not exist.
     pub async fn assign_volumes(&self, service: String, volumes: Vec<String>, nodes: Vec<String>) -> Result<(), Error> {
         let mut client = VolumeControlClient::new(self.channel.clone());
-        unwrap_response(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await, "a manager")
-            .map(drop)
+        Ok(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await?.into_inner()).map(drop)
     }
 
     /// Calls [`Executor::maintain`](crate::executor::Executor::maintain) on a node.
@@ -112,15 +111,6 @@ impl Client {
     pub async fn maintain(&self, node_id: &str, json: Vec<u8>) -> Result<Vec<u8>, Error> {
         let mut client = NodeVolumesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let response = client.maintain(request_targeting_node(node_id, MaintenanceMessage { json })?).await;
-        Ok(unwrap_response(response, "the node")?.json)
+        Ok(response?.into_inner().json)
     }
-}
-
-pub(super) fn unwrap_response<T>(response: Result<Response<T>, Status>, server: &str) -> Result<T, Error> {
-    response.map(Response::into_inner).map_err(|status| match status.code() {
-        Code::Unimplemented => {
-            Error::not_supported(format!("{server} runs a release of skep that cannot do this: upgrade it"))
-        }
-        _ => status.into(),
-    })
 }

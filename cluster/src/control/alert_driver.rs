@@ -16,10 +16,10 @@ use crate::alerts::schedule::Schedule;
 use crate::alerts::settings::Settings;
 use crate::alerts::tracker::{Notice, Time, Tracker};
 use crate::alerts::url;
+use crate::api::{Alert, AlertFormat, AlertSilence, AlertTarget, Problem, StoreAction};
 use crate::error::Error;
 use crate::liveness::waiting;
 use crate::problems::{Monitor, merge_for_alerts};
-use crate::proto::{Alert, AlertFormat, AlertSilence, AlertTarget, Problem, StoreAction};
 use crate::store::alerts::{alert_key, is_heartbeat, is_silence_active};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 

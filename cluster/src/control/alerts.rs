@@ -16,18 +16,18 @@ use crate::alerts::format::{FORMATS, Message};
 use crate::alerts::settings::{self, DAY_NS, Settings, check_duration};
 use crate::alerts::url;
 use crate::api::alert_control_server::AlertControl;
-use crate::error::Error;
-use crate::executor::WebhookSender;
-use crate::model::BlobKind;
-use crate::problems::Kind;
-use crate::proto::{
+use crate::api::{
     AlertConfig, AlertFormat, AlertObjectRequest, AlertResponse, AlertSettings, AlertSilence, AlertTarget,
     CreateAlertSilenceRequest, CreateAlertTargetRequest, GetAlertConfigRequest, ListedAlertKind, ListedAlertSilence,
     ListedAlertTarget, ProblemSettings, StoreAction, UpdateAlertKindRequest,
 };
+use crate::error::Error;
+use crate::executor::WebhookSender;
+use crate::model::BlobKind;
+use crate::problems::Kind;
 use crate::store::alerts::is_heartbeat;
 use crate::store::releases::STACK_LABEL;
-use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+use crate::store::{View, remove_record};
 
 const TARGETS_MAX: usize = 16;
 const SILENCES_MAX: usize = 100;
@@ -66,11 +66,7 @@ impl ControlService {
         &self,
         build_action: impl Fn(&View) -> Result<(StoreAction, String), Error> + Send + Sync,
     ) -> Result<AlertResponse, Error> {
-        let build_action = |view: &View| {
-            require_min_schema_level(view, RECORDS_SINCE, "alerting")
-                .map_err(|error| Error::conflict(error.to_string()))?;
-            build_action(view).map(|(action, object_id)| (vec![action], object_id))
-        };
+        let build_action = |view: &View| build_action(view).map(|(action, object_id)| (vec![action], object_id));
         Ok(AlertResponse { id: self.decide_and_commit(build_action).await? })
     }
 
@@ -100,7 +96,7 @@ impl ControlService {
                 "--url-secret takes the name of a secret: store the URL with `skep secret create`",
             ));
         }
-        let alert_target_id = self.env.chance.id();
+        let alert_target_id = self.env.random.id();
         self.commit_alert_change(|view| {
             if view.alert_targets().any(|alert_target| alert_target.name == name) {
                 return Err(Error::conflict(format!(
@@ -175,7 +171,7 @@ impl ControlService {
                 "the comment has more than {COMMENT_BYTES_MAX} bytes: shorten it"
             )));
         }
-        let (silence_id, now_ns) = (self.env.chance.id(), self.env.clock.now_ns());
+        let (silence_id, now_ns) = (self.env.random.id(), self.env.clock.now_ns());
         self.commit_alert_change(|view| {
             if view.active_silences(now_ns).count() >= SILENCES_MAX {
                 return Err(Error::conflict(format!("a swarm can have at most {SILENCES_MAX} silences: end one")));

@@ -57,7 +57,7 @@ impl ControlService {
                     ));
                 }
                 let attachment = Attachment {
-                    id: self.env.chance.id().into(),
+                    id: self.env.random.id().into(),
                     network_id: network.id.clone(),
                     node_id: request.node_id.as_str().into(),
                     container_id: request.container_id.clone(),

@@ -8,17 +8,17 @@ use tonic::{Request, Response, Status};
 use super::ControlService;
 use super::idempotency::IdempotencyKey;
 use super::spec::check_encoded_size;
-use super::volumes::{delegate_unary, require_level, resolve_current_node, resolve_operation};
+use super::volumes::{delegate_unary, resolve_current_node, resolve_operation};
 use crate::api::backup_control_server::BackupControl;
-use crate::error::Error;
-use crate::model::Node;
-use crate::proto::{
+use crate::api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, DescribeOperationResponse,
     ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, RemoveSnapshotsRequest,
     RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationResponse, StartRestoreRequest,
     StartRestoreResponse, StartVerificationRequest, StoreAction, VolumeAction, VolumeOperation, VolumeStep,
 };
-use crate::store::{RECORDS_SINCE, VOLUMES_SINCE, View, create};
+use crate::error::Error;
+use crate::model::Node;
+use crate::store::{View, create};
 use crate::volumes::checks::{damaged_snapshots, repository_operation};
 use crate::volumes::requests::find_target;
 use crate::volumes::restore::{Replica, plan_restore};
@@ -56,7 +56,6 @@ impl ControlService {
         let name = restore_request.backup.clone().unwrap_or_default().target;
         let snapshot_listing = self.list_snapshots(&name).await?;
         let build_restore_plan = |view: &View| {
-            require_level(view, VOLUMES_SINCE, "a restore")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &restore_request.volume, &restore_request.from, &restore_request.to)?;
             plan_restore(&replica, &self.inventory.get(), &request, &snapshot_listing, self.env.clock.now_ns())
@@ -75,7 +74,6 @@ impl ControlService {
 
     async fn start_check(&self, request: StartCheckRequest) -> Result<StartOperationResponse, Error> {
         let operation_id = self.decide_and_commit(|view| {
-            require_level(view, RECORDS_SINCE, "a check")?;
             let check_operation = VolumeOperation {
                 timeout_ns: request.timeout_ns,
                 due_ns: self.env.clock.now_ns(),
@@ -91,7 +89,6 @@ impl ControlService {
         check_encoded_size("a verification", &request)?;
         let snapshot_listing = self.list_snapshots(&request.target).await?;
         let operation_id = self.decide_and_commit(|view| {
-            require_level(view, RECORDS_SINCE, "a verification")?;
             let view = with_current_copies(view);
             let replica = find_replica(&view, &request.volume, &request.from, &request.node)?;
             let (operation, details) =
@@ -114,7 +111,6 @@ impl ControlService {
         check_encoded_size("a removal", &request)?;
         let RemoveSnapshotsRequest { target, removal } = request;
         let view = self.read_linearizable_view().await?;
-        require_level(&view, RECORDS_SINCE, "removing snapshots")?;
         let BackupRole { writer, is_undecided: false, .. } = backup_role(&view) else {
             return Err(Error::conflict(UNDECIDED));
         };
@@ -127,7 +123,7 @@ impl ControlService {
     }
 
     async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {
-        let new_writer_id = self.env.chance.id();
+        let new_writer_id = self.env.random.id();
         self.decide_and_commit(|view| {
             Ok((Vec::from_iter(resume_writes(view, request.is_drill, new_writer_id.clone())?), ()))
         })
@@ -146,7 +142,7 @@ impl ControlService {
         operation: VolumeOperation,
         details: OperationDetails,
     ) -> (Vec<StoreAction>, String) {
-        let operation_id = self.env.chance.id();
+        let operation_id = self.env.random.id();
         let create_action = create(VolumeOperation { id: operation_id.clone(), ..operation });
         (store_details(view, &operation_id, details).into_iter().chain([create_action]).collect(), operation_id)
     }

@@ -64,7 +64,7 @@ impl ControlService {
             cluster.backup_targets.push(backup_target.clone());
             let mut actions = vec![update(cluster)];
             if !find_target(view, name).is_ok_and(|stored_target| stored_target.url == backup_target.url) {
-                actions.extend(doubt_saved_backups(view, name, self.env.chance.id(), self.env.clock.now_ns()));
+                actions.extend(doubt_saved_backups(view, name, self.env.random.id(), self.env.clock.now_ns()));
             }
             Ok((actions, ()))
         })
@@ -126,7 +126,7 @@ impl ControlService {
             .ok_or_else(|| Error::not_supported("this manager was started without backup support"))?;
         let volume_step = VolumeStep {
             action: action.into(),
-            operation: Some(VolumeOperation { id: self.env.chance.id(), ..VolumeOperation::default() }),
+            operation: Some(VolumeOperation { id: self.env.random.id(), ..VolumeOperation::default() }),
             repository: Some(repository_access(&self.store.view(), target)?),
             ..step_request
         };
@@ -207,5 +207,5 @@ pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(
         find_target(view, &policy.target)?;
         check_schedule(policy)?;
     }
-    check_backup_labels(view, spec)
+    check_backup_labels(spec)
 }

@@ -82,8 +82,8 @@ fn is_converged(view: &View, service: &Service) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
     use crate::model::{Mode, TaskStatus};
-    use crate::proto::{StoreAction, StoreTransaction};
     use crate::store::{create, update};
 
     #[derive(Default)]

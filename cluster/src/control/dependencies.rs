@@ -84,8 +84,8 @@ fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, dependencies: &'a [D
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Annotations, Mode};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     fn spec(name: &str, after: &[&str]) -> ServiceSpec {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::{ControlService, refs, warnings};
+use super::{ControlService, refs};
 use crate::api::trial::Change;
 use crate::api::{SetBlobVersionResponse, Trial, TryChangesRequest, TryChangesResponse, UpdateServiceRequest};
 use crate::error::Error;
@@ -57,7 +57,7 @@ impl ControlService {
         }
         let final_view = dry_run_service.store.view();
         let comparison = Comparison::new(&mut dry_run_service.route_resolver(), &view, &final_view);
-        warnings::set(comparison.protect(&view, &final_view, cause).1);
+        response.warnings = comparison.protect(&view, &final_view, cause).1;
         Ok(response)
     }
 

@@ -1,10 +1,10 @@
 //! The swarm's setting that encrypts the ingress network, and new overlays by default.
 
 use super::ControlService;
+use crate::api::{ReleaseData, SetEncryptionRequest, SetEncryptionResponse};
 use crate::error::Error;
 use crate::model::{ENCRYPTED, Network};
-use crate::proto::{ReleaseData, SetEncryptionRequest, SetEncryptionResponse};
-use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level, update};
+use crate::store::{View, remove_record, update};
 
 /// The key of the empty record that stores the setting.
 const KEY: &str = "/encrypt";
@@ -12,7 +12,6 @@ const KEY: &str = "/encrypt";
 impl ControlService {
     pub(super) async fn set_encryption(&self, request: SetEncryptionRequest) -> Result<SetEncryptionResponse, Error> {
         let decide = |view: &View| {
-            require_min_schema_level(view, RECORDS_SINCE, "--encrypt").map_err(|it| Error::conflict(it.to_string()))?;
             let setting = if request.is_on {
                 view.put_record(KEY, ReleaseData::default())
             } else {

@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
-use super::{ControlService, idempotency, propose_error_to_api, warnings};
+use super::{ControlService, idempotency, propose_error_to_api};
+use crate::api::store_action::Action;
+use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::error::Error;
-use crate::proto::store_action::Action;
-use crate::proto::{Object, RequestDone, StoreAction, StoreTransaction, object};
 use crate::routes::protection;
 use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
@@ -95,7 +95,7 @@ struct BatchWaiters {
 
 /// The cluster state and locks that an API call needs to compute its changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WriteScope<'a> {
+pub(super) enum WriteScope<'a> {
     /// Only the secrets and configs with this name.
     BlobsCalled(&'a str),
     /// The call may read any part of the cluster state.
@@ -131,7 +131,7 @@ impl ControlService {
         &self,
         build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::State, build_actions).await
+        self.commit_in_scope(WriteScope::State, build_actions, &mut Vec::new()).await
     }
 
     /// Commits the store actions that `build_actions` returns, like `decide_and_commit`. `build_actions` must read only the secrets and
@@ -141,7 +141,7 @@ impl ControlService {
         name: &str,
         build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::BlobsCalled(name), build_actions).await
+        self.commit_in_scope(WriteScope::BlobsCalled(name), build_actions, &mut Vec::new()).await
     }
 
     /// Like `decide_and_commit`, for a call that allocates addresses or ports. The allocator is locked out meanwhile.
@@ -149,13 +149,26 @@ impl ControlService {
         &self,
         build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
-        self.decide_and_commit_in_scope(WriteScope::Allocation, build_actions).await
+        self.commit_in_scope(WriteScope::Allocation, build_actions, &mut Vec::new()).await
     }
 
-    async fn decide_and_commit_in_scope<T: Serialize + DeserializeOwned + Send>(
+    /// Like `decide_and_commit`, and also returns what the change does to the protection of routes.
+    pub(super) async fn commit_with_warnings<T: Serialize + DeserializeOwned + Send>(
+        &self,
+        scope: WriteScope<'_>,
+        decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+    ) -> Result<(T, Vec<String>), Error> {
+        let mut warnings = Vec::new();
+        let response = self.commit_in_scope(scope, decide, &mut warnings).await?;
+        Ok((response, warnings))
+    }
+
+    /// A change is decided again after a conflict, so `warnings` are those of the last attempt.
+    async fn commit_in_scope<T: Serialize + DeserializeOwned + Send>(
         &self,
         scope: WriteScope<'_>,
         mut decide: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
+        warnings: &mut Vec<String>,
     ) -> Result<T, Error> {
         let needs_allocation_lock = scope == WriteScope::Allocation;
         let request_id = idempotency::next_idempotency_key();
@@ -168,7 +181,7 @@ impl ControlService {
                 Ok((mut actions, call_response)) if !actions.is_empty() => {
                     // A dry run compares only its final state.
                     if self.trial_addresses.is_none() {
-                        warnings::set(protection::guard(&mut self.route_resolver(), view, &mut actions, self.cause));
+                        *warnings = protection::guard(&mut self.route_resolver(), view, &mut actions, self.cause);
                     }
                     match check_actions_fit_level(self.store.level(), &actions) {
                         Ok(()) => Decision::Change(actions, call_response),
@@ -215,7 +228,7 @@ impl ControlService {
                     }
                 }
                 Decision::Change(actions, call_response) => {
-                    let idempotency_key = if request_id.is_empty() { self.env.chance.id() } else { request_id.clone() };
+                    let idempotency_key = if request_id.is_empty() { self.env.random.id() } else { request_id.clone() };
                     let request_done = RequestDone {
                         id: idempotency_key,
                         answer: idempotency::encode_response(&call_response),

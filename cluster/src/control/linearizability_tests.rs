@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::*;
-use crate::env::{Chance, SeededRng};
-use crate::proto::{
+use crate::api::{
     Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
     StoreTransaction, TaskSpec, service_spec,
 };
+use crate::env::{Random, SeededRng};
 use crate::store::MemoryStore;
 
 const CLIENTS: usize = 5;
@@ -195,7 +195,7 @@ impl Client {
 fn clients(seed: u64, count: usize) -> (Vec<Client>, Arc<Slow>) {
     let rng = Arc::new(SeededRng::new(seed));
     let store = Arc::new(Slow { store: MemoryStore::new(), rng: rng.clone() });
-    let env = AgentEnv { chance: rng.clone(), ..AgentEnv::system() };
+    let env = AgentEnv { random: rng.clone(), ..AgentEnv::system() };
     let stop = CancellationToken::new();
     let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
     let control = ControlService::new(store.clone(), None, logs, Timing::default(), env, stop);

@@ -6,9 +6,9 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::Deserialize;
 
 use super::refs;
+use crate::api::{ObjectKind, StoreAction};
 use crate::error::Error;
 use crate::model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phase, Service, ServiceSpec, Task};
-use crate::proto::{ObjectKind, StoreAction};
 use crate::store::{View, create, remove, update};
 
 /// Usernames that only indicate the password's token type, and that several accounts at a registry share.

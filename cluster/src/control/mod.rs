@@ -40,7 +40,6 @@ mod updates;
 mod usage;
 mod versions;
 mod volumes;
-mod warnings;
 mod watch;
 
 use std::sync::Arc;
@@ -86,7 +85,6 @@ use crate::volumes::driver::StepTransport;
 
 pub(crate) use self::dry_run::ROLLBACK_METADATA;
 pub(crate) use self::idempotency::REQUEST_METADATA;
-pub(crate) use self::warnings::WARNING_METADATA;
 #[cfg(test)]
 pub(crate) use crate::store::runs::list_job_runs;
 #[cfg(test)]
@@ -237,7 +235,7 @@ fn to_grpc_stream<T: 'static>(stream: Stream<T>) -> Response<BoxStream<'static, 
 }
 
 macro_rules! delegate {
-    ($($method:ident($request:ident) -> $response:ident;)*) => {
+    ($($method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
         #[tonic::async_trait]
         impl Control for ControlService {
             type WatchServiceStream = BoxStream<'static, Result<WatchServiceResponse, Status>>;
@@ -250,7 +248,9 @@ macro_rules! delegate {
 
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let name = idempotency::IdempotencyKey::from_request(&request);
-                warnings::respond(name.run_with_key(self.$method(request))).await
+                let response = Response::new(name.run_with_key(self.$method(request)).await?);
+                $(let response = crate::previous_release::write_warnings(response, |it| &it.$warnings);)?
+                Ok(response)
             })*
 
             async fn watch_service(
@@ -262,9 +262,9 @@ macro_rules! delegate {
 
             async fn watch_swarm(
                 &self,
-                request: Request<WatchSwarmRequest>,
+                _: Request<WatchSwarmRequest>,
             ) -> Result<Response<Self::WatchSwarmStream>, Status> {
-                Ok(self.watch_swarm(request.into_inner()).await.map(to_grpc_stream)?)
+                Ok(self.watch_swarm().await.map(to_grpc_stream)?)
             }
 
             async fn service_logs(
@@ -307,7 +307,7 @@ macro_rules! delegate {
 
 delegate! {
     get_cluster(GetClusterRequest) -> GetClusterResponse;
-    update_cluster(UpdateClusterRequest) -> UpdateClusterResponse;
+    update_cluster(UpdateClusterRequest) -> UpdateClusterResponse with warnings;
     get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     create_join_token(CreateJoinTokenRequest) -> CreateJoinTokenResponse;
     remove_join_token(RemoveJoinTokenRequest) -> RemoveJoinTokenResponse;
@@ -315,13 +315,13 @@ delegate! {
     get_node(GetNodeRequest) -> GetNodeResponse;
     update_node(UpdateNodeRequest) -> UpdateNodeResponse;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-    create_service(CreateServiceRequest) -> CreateServiceResponse;
+    create_service(CreateServiceRequest) -> CreateServiceResponse with warnings;
     list_services(ListServicesRequest) -> ListServicesResponse;
     get_service(GetServiceRequest) -> GetServiceResponse;
-    update_service(UpdateServiceRequest) -> UpdateServiceResponse;
-    remove_service(RemoveServiceRequest) -> RemoveServiceResponse;
+    update_service(UpdateServiceRequest) -> UpdateServiceResponse with warnings;
+    remove_service(RemoveServiceRequest) -> RemoveServiceResponse with warnings;
     rebalance_service(RebalanceServiceRequest) -> RebalanceServiceResponse;
-    try_changes(TryChangesRequest) -> TryChangesResponse;
+    try_changes(TryChangesRequest) -> TryChangesResponse with warnings;
     list_tasks(ListTasksRequest) -> ListTasksResponse;
     get_task(GetTaskRequest) -> GetTaskResponse;
     create_network(CreateNetworkRequest) -> CreateNetworkResponse;

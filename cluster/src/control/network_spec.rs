@@ -9,13 +9,11 @@ use super::spec::{check_name, invalid_argument_error};
 use crate::error::Error;
 use crate::model::subnet::{self, SubnetError};
 use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, is_encrypted, parse_vxlan_id_option};
-use crate::store::{View, require_min_schema_level};
+use crate::store::View;
 
 /// The minimum IPv4 MTU, and the maximum link MTU.
 const MTU_MIN: u32 = 68;
 const MTU_MAX: u32 = 65535;
-/// The state schema version from which managers support several subnets per overlay.
-const SEVERAL_SUBNETS_SINCE: u32 = 1;
 
 /// Checks a network's spec.
 ///
@@ -44,7 +42,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
     }
     check_driver_options(spec)?;
     if spec.ipam.len() > 1 {
-        check_multiple_subnets(view, spec)?;
+        check_multiple_subnets(spec)?;
     }
     // Only explicit subnets need checking: the allocator avoids overlaps in those it chooses.
     if !spec.ipam.is_empty() {
@@ -63,7 +61,7 @@ pub(super) fn check_network(view: &View, spec: &mut NetworkSpec) -> Result<(), E
 }
 
 /// Checks whether this overlay may have several subnets.
-fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> {
+fn check_multiple_subnets(spec: &NetworkSpec) -> Result<(), Error> {
     if spec.ingress {
         return Err(invalid_argument_error(
             "the ingress network can have only one subnet: remove the others, or use a larger one",
@@ -74,8 +72,7 @@ fn check_multiple_subnets(view: &View, spec: &NetworkSpec) -> Result<(), Error> 
             "subnets are not chosen automatically when there are several: name each with --subnet",
         ));
     }
-    require_min_schema_level(view, SEVERAL_SUBNETS_SINCE, "a network with several subnets")
-        .map_err(|error| Error::conflict(error.to_string()))
+    Ok(())
 }
 
 /// An overlay's IPv6 subnet must have room for the IPv4 addresses and overlap no other.
@@ -199,8 +196,8 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Annotations, NodeDescription};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

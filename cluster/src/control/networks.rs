@@ -58,7 +58,7 @@ impl ControlService {
 
     /// Stores the network and returns its ID. The allocator assigns its addresses.
     pub(super) async fn store_new_network(&self, request: CreateNetworkRequest) -> Result<String, Error> {
-        let new_network_id = self.env.chance.id();
+        let new_network_id = self.env.random.id();
         let commit_future = self.decide_and_commit(|view| {
             Ok((vec![create(new_network(view, &new_network_id, &request)?)], new_network_id.clone()))
         });

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use super::{ControlService, Stream};
-use crate::api::{WatchSwarmRequest, WatchSwarmResponse};
+use crate::api::WatchSwarmResponse;
 use crate::chunking;
 use crate::error::Error;
 use crate::store::{Table, View};
 
 impl ControlService {
-    pub(super) async fn watch_swarm(&self, request: WatchSwarmRequest) -> Result<Stream<WatchSwarmResponse>, Error> {
+    pub(super) async fn watch_swarm(&self) -> Result<Stream<WatchSwarmResponse>, Error> {
         self.read_linearizable_view().await?;
         let control_service = self.clone();
         let build_response = move |previous_view: Option<&View>, view: &View| {
@@ -26,7 +26,7 @@ impl ControlService {
             Some(response)
         };
         let response = self.spawn_watch_stream(build_response, |_| false);
-        Ok(if request.parts { chunking::split_responses(response) } else { response })
+        Ok(chunking::split_responses(response))
     }
 }
 
@@ -91,8 +91,8 @@ fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::model::{Network, Node, Service, Task};
-    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     /// The IDs of all objects in a response, by kind.

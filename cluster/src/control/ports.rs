@@ -160,11 +160,11 @@ fn check_host_addresses(view: &View, ports: &[PortConfig]) -> Result<(), Error> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{
         EndpointSpec, ListenedPort, ManagerStatus, Network, NetworkReport, NetworkSpec, Node, NodeDescription,
         PublishMode, Service, ServiceSpec,
     };
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     fn port(published_port: u32, publish_mode: PublishMode) -> PortConfig {

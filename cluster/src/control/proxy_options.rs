@@ -8,22 +8,22 @@ use tonic::{Request, Response, Status};
 use super::idempotency::IdempotencyKey;
 use super::volumes::delegate_unary;
 use super::{ControlService, backups, secrets};
-use crate::certificates::{self, fallback_certificate};
-use crate::error::Error;
-use crate::executor::DnsClient;
-use crate::model::{Blob, BlobKind, OptionSecret, ProxySpec, ServiceSpec, check_may_leave_managers, proxy_node_filter};
-use crate::proto::route_settings_server::RouteSettings;
-use crate::proto::{
+use crate::api::route_settings_server::RouteSettings;
+use crate::api::{
     GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, SetEncryptionRequest, SetEncryptionResponse, StoreAction,
     UpdateClusterResponse, UpdateProxyOptionsRequest,
 };
+use crate::certificates::{self, fallback_certificate};
+use crate::error::Error;
+use crate::executor::DnsClient;
+use crate::model::{Blob, BlobKind, OptionSecret, ServiceSpec, check_may_leave_managers};
 use crate::routes::secrets::{find_any_secret, secret_data};
-use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+use crate::store::{View, remove_record};
 
 delegate_unary! {
     RouteSettings:
     get_proxy_options(GetProxyOptionsRequest) -> ProxyOptions;
-    update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse;
+    update_proxy_options(UpdateProxyOptionsRequest) -> UpdateClusterResponse with warnings;
     set_encryption(SetEncryptionRequest) -> SetEncryptionResponse;
 }
 
@@ -41,12 +41,10 @@ impl ControlService {
         self.update_cluster_and_options(request.cluster.unwrap_or_default(), request.change.as_ref()).await
     }
 
-    /// The store action that applies `change` to the proxy's options, or `None` if they stay the same. `proxy` is the proxy spec that is
-    /// stored in the same transaction.
+    /// The store action that applies `change` to the proxy's options, or `None` if they stay the same.
     pub(super) fn decide_proxy_options(
         &self,
         view: &View,
-        proxy: Option<&ProxySpec>,
         change: &ProxyOptionsChange,
     ) -> Result<Option<StoreAction>, Error> {
         let stored_options = view.proxy_options();
@@ -54,17 +52,12 @@ impl ControlService {
         if options == *stored_options {
             return Ok(None);
         }
-        require_min_schema_level(view, RECORDS_SINCE, "the settings for fronts, DNS-01 and account binding")
-            .map_err(|error| Error::conflict(error.to_string()))?;
         for (name, secret_use) in OptionSecret::all(&options) {
             if !OptionSecret::uses_of(stored_options, name).contains(&secret_use) {
                 self.check_new_option_secret(view, name, secret_use)?;
             }
         }
         check_may_leave_managers(&options, &options.fallback_cert_secret).map_err(Error::bad_argument)?;
-        if let Some(proxy) = proxy.filter(|proxy| proxy.enabled && !stored_options.affect_proxies()) {
-            check_no_proxy_stops(view, proxy, &options)?;
-        }
         let is_default = options == ProxyOptions::default();
         Ok(Some(if is_default { remove_record::<ProxyOptions>("") } else { view.put_record("", options) }))
     }
@@ -121,18 +114,6 @@ pub(super) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), 
     task_secrets
         .try_for_each(|it| check_may_leave_managers(view.proxy_options(), it.name()))
         .map_err(Error::bad_argument)
-}
-
-fn check_no_proxy_stops(view: &View, proxy: &ProxySpec, options: &ProxyOptions) -> Result<(), Error> {
-    let is_proxy_node = proxy_node_filter(proxy);
-    let mut proxy_nodes = view.nodes().values().filter(|node| !node.is_down() && is_proxy_node(node));
-    proxy_nodes.find(|node| node.ignores_proxy_options(options)).map_or(Ok(()), |node| {
-        Err(Error::conflict(format!(
-            "node {} runs an older release of skep, whose proxy cannot serve behind a front: upgrade it, or exclude it \
-             with --proxy-constraint",
-            node.hostname()
-        )))
-    })
 }
 
 #[cfg(test)]

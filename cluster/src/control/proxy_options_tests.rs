@@ -3,9 +3,10 @@
 use std::fmt::Debug;
 
 use super::*;
+use crate::api::ProxySpec;
 use crate::api::{self, ProxyOptionList};
 use crate::control::tests::control;
-use crate::model::{Annotations, BlobReference, ClusterSpec, Node, NodeDescription, NodeState, ROUTES_SINCE};
+use crate::model::{Annotations, BlobReference, ClusterSpec, Node, NodeDescription, NodeState};
 use crate::store::create;
 
 const BINDING: &str = "kid=k1\nhmac=c2VjcmV0c2VjcmV0c2VjcmV0\n";
@@ -106,37 +107,19 @@ async fn acme_credentials_are_never_shared_with_a_service_route_or_backup_target
 #[tokio::test]
 async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
     let (control, _) = control().await;
-    for (name, message) in [("lost", ""), ("left", Node::LEFT_MESSAGE)] {
-        let description = NodeDescription { hostname: name.into(), level: ROUTES_SINCE, ..NodeDescription::default() };
+    for (name, condition) in
+        [("lost", crate::model::NodeCondition::Normal), ("left", crate::model::NodeCondition::Left)]
+    {
+        let description = NodeDescription { hostname: name.into(), ..NodeDescription::default() };
         let mut node = Node { id: name.into(), description: Some(description), ..Node::default() };
         node.status.state = NodeState::Down;
-        node.status.message = message.into();
+        node.set_condition(condition, "");
         control.store.propose(vec![create(node)]).await.unwrap();
     }
     let proxy = ProxySpec { enabled: true, http_port: 8008, ..ProxySpec::default() };
     crate::control::routes_tests::set_proxy(&control, proxy).await.unwrap();
     let warnings = crate::control::routes_tests::list(&control).await.warnings;
     assert!(warnings.iter().any(|warning| warning.starts_with("node lost: down")), "{warnings:?}");
-}
-
-#[tokio::test]
-async fn proxy_options_are_rejected_if_a_proxy_node_runs_a_release_without_support() {
-    let (control, _) = control().await;
-    let description = Some(NodeDescription { level: ROUTES_SINCE, ..NodeDescription::default() });
-    let mut node = Node { id: "old".into(), description, ..Node::default() };
-    node.status.state = NodeState::Ready;
-    control.store.propose(vec![create(node)]).await.unwrap();
-    let proxy = |rule: &str| {
-        Some(ProxySpec {
-            enabled: true,
-            http_port: 8008,
-            https_port: 8443,
-            constraints: vec![rule.into()],
-            ..ProxySpec::default()
-        })
-    };
-    assert_refused(set(&control, trust("::1"), proxy("node.id==old")).await, "older release");
-    set(&control, trust("::1"), proxy("node.id!=old")).await.unwrap();
 }
 
 #[test]

@@ -134,8 +134,8 @@ pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Er
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Annotations, ServiceSpec};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     fn view(services: &[(&str, &str, bool)]) -> View {

@@ -11,8 +11,8 @@ use skep_common::ErrorKind;
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
 use super::ControlService;
+use crate::api::{Release, ServiceCheck, StoreAction};
 use crate::error::Error;
-use crate::proto::{Release, ServiceCheck, StoreAction};
 use crate::releases::{Monitor, finished_standbys, history, probe};
 use crate::routes::protection::end_finished_holds;
 use crate::store::View;

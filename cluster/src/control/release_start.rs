@@ -6,18 +6,18 @@ use prost::Message;
 
 use super::releases::find_release;
 use super::services::check_spec_is_current;
-use super::{ControlService, idempotency, logins, networks, propose_error_to_api, refs, secrets, spec};
+use super::{ControlService, idempotency, logins, networks, refs, secrets, spec};
 use crate::allocator;
 use crate::api;
 use crate::api::trial::Change;
-use crate::error::Error;
-use crate::model::ServiceSpec;
-use crate::proto::{
+use crate::api::{
     CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, ReleaseState, StartReleaseRequest, StoreAction,
     UpdateBlobRequest,
 };
+use crate::error::Error;
+use crate::model::ServiceSpec;
 use crate::releases::{self, Draft, Monitor, ServiceChange, Start, Validator, step_error};
-use crate::store::{RECORDS_SINCE, View, create, require_min_schema_level};
+use crate::store::{View, create};
 
 const CHANGES_MAX: usize = 10_000;
 const STACK_NAME_BYTES_MAX: usize = 255;
@@ -48,7 +48,7 @@ fn blob_changes(request: &StartReleaseRequest) -> Vec<BlobChange<'_>> {
 
 fn check_request(request: &StartReleaseRequest) -> Result<(), Error> {
     let (stack, options) = (&request.stack, request.options.clone().unwrap_or_default());
-    let has_flags = |change: &Change| matches!(change, Change::UpdateService(it) if it.rollback || it.promote || it.abort || it.scales || it.only_logs_in);
+    let has_flags = |change: &Change| matches!(change, Change::UpdateService(it) if it.rollback || it.promote || it.abort || it.scales || it.is_login_only);
     let reason = if stack.is_empty() || stack.len() > STACK_NAME_BYTES_MAX || stack.contains('/') {
         format!("a stack's name must have 1 to {STACK_NAME_BYTES_MAX} bytes, and no slash")
     } else if request.changes.len() + request.unchanged_service_ids.len() + request.restored_blobs.len() > CHANGES_MAX {
@@ -69,8 +69,6 @@ impl ControlService {
     pub(super) async fn start_release(&self, request: StartReleaseRequest) -> Result<Release, Error> {
         check_request(&request)?;
         let view = self.read_linearizable_view().await?;
-        require_min_schema_level(&view, RECORDS_SINCE, "stack releases")
-            .map_err(|error| propose_error_to_api(&error.into()))?;
         let mut previous_view = None;
         if !idempotency::was_committed(&view) {
             self.wait_for_subnets_and_ports(&request).await?;

@@ -10,14 +10,14 @@ use super::idempotency::IdempotencyKey;
 use super::volumes::delegate_unary;
 use super::{ControlService, logins};
 use crate::api::release_control_server::ReleaseControl;
-use crate::error::Error;
-use crate::model::{BlobKind, Service, ServiceSpec};
-use crate::proto::{
+use crate::api::{
     CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListExternalVolumesRequest,
     ListExternalVolumesResponse, ListReleaseImagesRequest, ListReleaseImagesResponse, ListReleasesRequest,
     ListReleasesResponse, Release, ReleaseBlob, RemoveReleasesRequest, RemoveReleasesResponse, RollBackBlobRequest,
     StartReleaseRequest, StoreAction, UpdateServiceRequest,
 };
+use crate::error::Error;
+use crate::model::{BlobKind, Service, ServiceSpec};
 use crate::releases::{Draft, Validator, history, probe};
 use crate::store::View;
 use crate::store::releases::release_key;
@@ -122,6 +122,6 @@ impl Validator for ControlService {
     }
 
     fn new_id(&self) -> String {
-        self.env.chance.id()
+        self.env.random.id()
     }
 }

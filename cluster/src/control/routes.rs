@@ -7,21 +7,21 @@ use skep_routes::config::ServiceRoutes;
 use skep_routes::{Middleware, Resolved, Route, Severity, Tls, TraefikConfig};
 use tonic::{Request, Response, Status};
 
-use super::{ControlService, propose_error_to_api};
-use crate::certificates;
-use crate::error::Error;
-use crate::model::{Node, ROUTES_SINCE, proxy_node_filter};
-use crate::proto::routes_server::Routes;
-use crate::proto::{
+use super::ControlService;
+use crate::api::routes_server::Routes;
+use crate::api::{
     AcceptRouteRequest, AcceptRouteResponse, GetRouteCaRequest, GetRouteCaResponse, ListRefusedPortsRequest,
     ListRefusedPortsResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest, RetryCertificateResponse,
     RouteStatus,
 };
+use crate::certificates;
+use crate::error::Error;
+use crate::model::{Node, proxy_node_filter};
 use crate::releases::probe;
 use crate::routes::errors::{configuration_errors, count_backends};
 use crate::routes::parse_declaration;
 use crate::routes::protection::{describe_bypass, describe_hold, describe_unbinding};
-use crate::store::{ServiceGroup, View, require_min_schema_level};
+use crate::store::{ServiceGroup, View};
 
 /// How many nodes or services a warning names.
 const NAMES_MAX: usize = 10;
@@ -71,17 +71,12 @@ impl Routes for ControlService {
             let warnings = describe_unbinding(&mut self.route_resolver(), view, &actions);
             Ok((actions, warnings))
         };
-        let accept = async {
-            super::warnings::set(self.decide_and_commit(forget).await?);
-            Ok(AcceptRouteResponse {})
-        };
-        super::warnings::respond(accept).await
+        let response = Response::new(AcceptRouteResponse { warnings: self.decide_and_commit(forget).await? });
+        Ok(crate::previous_release::write_warnings(response, |it| &it.warnings))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
-        let view = self.read_linearizable_view().await?;
-        require_min_schema_level(&view, ROUTES_SINCE, "the internal CA")
-            .map_err(|error| propose_error_to_api(&error.into()))?;
+        self.read_linearizable_view().await?;
         let cert_pem = certificates::root_ca(self.store.as_ref(), self.env.clock.as_ref()).await?;
         Ok(Response::new(GetRouteCaResponse { cert_pem }))
     }
@@ -140,7 +135,6 @@ fn list_routes(view: &View, resolved_routes: &Resolved, now_ns: i64) -> ListRout
     let overridden =
         resolved_routes.bypasses().into_iter().filter(|(route, open)| route.matcher.host == open.matcher.host);
     warnings.extend(overridden.map(describe_bypass).unique());
-    warnings.extend(newer_options_warning(view, resolved_routes));
     warnings.extend(unread_labels_warning(view));
     warnings.extend(crate::certificates::fallback_warning(view, now_ns));
     warnings.extend(certificates::warnings(view, &resolved_routes.certificates, now_ns));
@@ -212,12 +206,6 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
     let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in live_nodes() {
         let reason = match &node.network_report {
-            _ if !node.supports_routes() => {
-                "an older release of skep runs no proxy, and routes do not reach its tasks: upgrade it"
-            }
-            _ if is_selected(node) && node.ignores_proxy_options(view.proxy_options()) => {
-                "an older release of skep does not support the settings for fronts, so it runs no proxy: upgrade it"
-            }
             Some(report) if is_selected(node) && !report.proxy_error.is_empty() => &report.proxy_error,
             _ => continue,
         };
@@ -232,7 +220,7 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
         );
     }
     // Include down nodes, because a proxy keeps running without its agent or a connection to the managers.
-    let down_nodes = view.nodes().values().filter(|node| node.is_down() && !node.has_left() && node.supports_routes());
+    let down_nodes = view.nodes().values().filter(|node| node.is_down() && !node.has_left());
     let down_nodes = down_nodes.filter(|node| is_selected(node)).map(|node| node.hostname()).collect_vec();
     if !down_nodes.is_empty() {
         warnings.push(format!(
@@ -242,28 +230,6 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
         ));
     }
     warnings
-}
-
-/// A warning that names the nodes whose proxy is version 0.2.0, if a route has an option that they do not support.
-fn newer_options_warning(view: &View, resolved_routes: &Resolved) -> Option<String> {
-    let is_selected = proxy_node_filter(view.enabled_proxy()?);
-    let runs_old_release =
-        |node: &Node| node.description.as_ref().is_some_and(|it| it.level < crate::store::RECORDS_SINCE);
-    let proxy_nodes =
-        view.nodes().values().filter(|node| node.supports_routes() && !node.is_down() && is_selected(node));
-    let nodes = proxy_nodes.filter(|node| runs_old_release(node)).map(|node| node.hostname()).collect_vec();
-    if nodes.is_empty() {
-        return None;
-    }
-    let routes = resolved_routes.services.iter().flat_map(|service| &service.routes);
-    let names = routes.filter(|it| it.is_refused_by_release_0_2()).map(|it| it.matcher.to_string()).collect_vec();
-    (!names.is_empty()).then(|| {
-        format!(
-            "{}: an older release of skep lacks an option of {}, and answers 503: upgrade it",
-            list_names("node", nodes),
-            list_names("route", names.iter().map(String::as_str).unique().collect())
-        )
-    })
 }
 
 fn unread_labels_warning(view: &View) -> Option<String> {

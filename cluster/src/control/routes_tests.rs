@@ -7,12 +7,12 @@ use tonic::Request;
 use super::ControlService;
 use super::tests::control;
 use crate::api;
+use crate::api::ListRoutesResponse;
+use crate::api::routes_server::Routes;
 use crate::error::Error;
 use crate::model::{
     Annotations, BlobKind, ClusterSpec, Mode, NetworkAttachmentSpec, PortConfig, ProxySpec, ServiceSpec,
 };
-use crate::proto::ListRoutesResponse;
-use crate::proto::routes_server::Routes;
 
 const USERS: &str = "ada:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=\n";
 

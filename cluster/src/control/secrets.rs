@@ -49,7 +49,7 @@ impl ControlService {
             let driver = &request.template_driver;
             return Err(Error::bad_argument(format!("template driver {driver:?} is not known: use {TEMPLATE_DRIVER}")));
         }
-        let object_id = self.env.chance.id();
+        let object_id = self.env.random.id();
         let first_version = BlobVersion { number: 1, created_at_ns: self.env.clock.now_ns(), data: request.data };
         Ok(Blob {
             id: object_id.as_str().into(),
@@ -93,7 +93,7 @@ impl ControlService {
     }
 }
 
-pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<crate::proto::StoreAction>, Error> {
+pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<crate::api::StoreAction>, Error> {
     match refs::blob_by_name(view, blob.kind, blob.name()) {
         Some(_) => Err(Error::conflict(format!("{} {} already exists", blob.kind, blob.name()))),
         None => Ok(vec![create(blob.clone())]),

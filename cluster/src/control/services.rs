@@ -8,6 +8,7 @@ use futures::{StreamExt, TryStreamExt};
 use skep_common::ErrorKind;
 use tonic::Request;
 
+use super::group_commit::WriteScope;
 use super::updates::{abort_update, promote_canary, rollback_error, start_rollback, with_new_spec};
 use super::{ControlService, Stream, logins, out_of_sequence_error, refs, spec};
 use crate::allocator;
@@ -30,9 +31,6 @@ use crate::routes::protection::Cause;
 use crate::store::runs::list_job_runs;
 use crate::store::{View, create, update};
 
-/// The state schema version from which managers support a maximum restart delay.
-const BACK_OFF_SINCE: u32 = 1;
-
 impl ControlService {
     pub(super) async fn create_service(
         &self,
@@ -41,20 +39,20 @@ impl ControlService {
         let requested_spec = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
         let requested_spec = spec::parse_service_spec(requested_spec)?;
         self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
-        let service_id = self.env.chance.id();
+        let service_id = self.env.random.id();
         let editor = self.with_cause(Cause::Edit);
-        let pending_commit = editor.commit_with_allocation_lock(|view| {
+        let pending_commit = editor.commit_with_warnings(WriteScope::Allocation, |view| {
             let mut new_spec = requested_spec.clone();
             let now_ns = self.env.clock.now_ns();
-            let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+            let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.random.id(), now_ns)?;
             let service = self.new_service(view, &service_id, new_spec, &BTreeSet::new())?;
             self.check_breaks_no_route(view, &service)?;
             Ok((registry_login.into_iter().chain([create(service)]).collect(), service_id.clone()))
         });
         // Use the service ID that the commit returns, not the one generated above. If the request is a retry, the first attempt already
         // created the service under another ID.
-        let service_id = pending_commit.await?;
-        Ok(CreateServiceResponse { service: self.stored_service(&service_id) })
+        let (service_id, warnings) = pending_commit.await?;
+        Ok(CreateServiceResponse { service: self.stored_service(&service_id), warnings })
     }
 
     pub(super) async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<ListServicesResponse, Error> {
@@ -92,9 +90,9 @@ impl ControlService {
         if let (Ok(new_spec), Ok(stored_service)) = (&new_spec, stored_service) {
             self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored_service.id)).await;
         }
-        let service_id = self
+        let (service_id, warnings) = self
             .with_cause(cause)
-            .commit_with_allocation_lock(|view| {
+            .commit_with_warnings(WriteScope::Allocation, |view| {
                 let stored_service = refs::resolve_service(view, &request.r#ref)?;
                 check_spec_is_current(&stored_service, request.version)?;
                 let now_ns = self.env.clock.now_ns();
@@ -107,7 +105,7 @@ impl ControlService {
                     start_rollback(view, &stored_service, now_ns, "manually requested rollback")?
                 } else {
                     let mut new_spec = new_spec.clone()?;
-                    registry_login = logins::store_credentials(view, &mut new_spec, || self.env.chance.id(), now_ns)?;
+                    registry_login = logins::store_credentials(view, &mut new_spec, || self.env.random.id(), now_ns)?;
                     let updated_service = apply_spec_update(view, &stored_service, new_spec, now_ns)?;
                     Service { autoscale: updated_service.autoscale.filter(|_| !request.scales), ..updated_service }
                 };
@@ -130,7 +128,7 @@ impl ControlService {
                 ))
             })
             .await?;
-        Ok(UpdateServiceResponse { service: self.stored_service(&service_id) })
+        Ok(UpdateServiceResponse { service: self.stored_service(&service_id), warnings })
     }
 
     pub(super) async fn remove_service(
@@ -138,8 +136,8 @@ impl ControlService {
         request: Request<RemoveServiceRequest>,
     ) -> Result<RemoveServiceResponse, Error> {
         let request = request.into_inner();
-        let service_id = self
-            .decide_and_commit(|view| {
+        let (service_id, warnings) = self
+            .commit_with_warnings(WriteScope::State, |view| {
                 let mut service = Service::clone(&*refs::resolve_service(view, &request.r#ref)?);
                 let service_id = service.id.clone();
                 service.pending_delete = true;
@@ -149,7 +147,7 @@ impl ControlService {
                 Ok((actions, service_id))
             })
             .await?;
-        Ok(RemoveServiceResponse { id: service_id.into() })
+        Ok(RemoveServiceResponse { id: service_id.into(), warnings })
     }
 
     pub(super) async fn rebalance_service(
@@ -202,7 +200,7 @@ impl ControlService {
             (true, false) => nodes.iter().flat_map(|id| view.tasks_of_node(id)).collect(),
             (false, _) => services.iter().flat_map(|id| view.tasks_of_service(id)).filter(matches_nodes).collect(),
         };
-        Ok(chunking::page_of_tasks(tasks.into_iter(), request.after_id.as_deref()))
+        Ok(chunking::page_of_tasks(tasks.into_iter(), request.after_id()))
     }
 
     pub(super) async fn get_task(&self, request: Request<GetTaskRequest>) -> Result<GetTaskResponse, Error> {
@@ -251,11 +249,9 @@ impl ControlService {
         spec::check_service(view, &mut spec, None)?;
         check_name_unused(view, &spec)?;
         let now_ns = self.env.clock.now_ns();
-        // The default maximum restart delay is stored explicitly, so that services created by an older release keep their behaviour.
-        if self.store.level() >= BACK_OFF_SINCE {
-            let restart_policy = spec.task.restart.get_or_insert_default();
-            restart_policy.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
-        }
+        // The default maximum restart delay is stored explicitly, because a stored service without one does not back off.
+        let restart_policy = spec.task.restart.get_or_insert_default();
+        restart_policy.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
         let mut service =
             Service { id: service_id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
         start_or_schedule_job(&mut service, None, false, now_ns);
@@ -304,7 +300,7 @@ impl ControlService {
         if is_force_update {
             check_job_overlap_policy(view, &updated_service)?;
         }
-        if !request.only_logs_in || updated_service.spec != stored_service.spec {
+        if !request.is_login_only || updated_service.spec != stored_service.spec {
             start_or_schedule_job(&mut updated_service, Some(stored_service), is_force_update, now_ns);
         }
         Ok(updated_service)

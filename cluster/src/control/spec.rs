@@ -423,8 +423,8 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{Mount, StoreTransaction};
     use crate::model::{NetworkAttachmentSpec, PortConfig, PortProtocol, PublishMode, Service};
-    use crate::proto::{Mount, StoreTransaction};
     use crate::store::create;
 
     fn spec(name: &str, ports: Vec<PortConfig>) -> ServiceSpec {

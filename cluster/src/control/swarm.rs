@@ -3,6 +3,7 @@
 use skep_common::duration::{self, nanoseconds};
 use tonic::Request;
 
+use super::group_commit::WriteScope;
 use super::route_checks::check_proxy_can_start;
 use super::{ControlService, out_of_sequence_error, spec};
 use crate::api::{
@@ -99,18 +100,15 @@ impl ControlService {
             if let Some(secret) = &new_token_secrets.1 {
                 join_tokens.manager = format_token(secret);
             }
-            let proxy_options_action = options.map_or(Ok(None), |options_change| {
-                self.decide_proxy_options(view, cluster.spec.proxy.as_ref(), options_change)
-            })?;
+            let proxy_options_action =
+                options.map_or(Ok(None), |options_change| self.decide_proxy_options(view, options_change))?;
             Ok((Vec::from_iter(proxy_options_action.into_iter().chain([update(cluster)])), ()))
         };
-        match proxy {
-            // Hold the allocation lock, so that the allocator cannot assign the proxy's ports to a service during this commit.
-            Some(_) => self.commit_with_allocation_lock(plan_update).await?,
-            None => self.decide_and_commit(plan_update).await?,
-        }
+        // Hold the allocation lock, so that the allocator cannot assign the proxy's ports to a service during this commit.
+        let scope = if proxy.is_some() { WriteScope::Allocation } else { WriteScope::State };
+        let ((), warnings) = self.commit_with_warnings(scope, plan_update).await?;
         let view = self.store.view();
-        Ok(UpdateClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()) })
+        Ok(UpdateClusterResponse { cluster: view.cluster().map(|cluster| without_keys(cluster).into()), warnings })
     }
 
     /// Fetches the signatures that external CAs must provide before the root can be rotated.

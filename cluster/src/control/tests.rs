@@ -7,13 +7,14 @@ use skep_common::ErrorKind::{
 use tonic::{Request, Status};
 
 use super::*;
-use crate::model;
-use crate::proto::{
+use crate::api::{
     Annotations, Attachment, BlobKind, BlobReference, Cluster, ClusterSpec, ContainerSpec, EndpointSpec, GlobalService,
     IpamConfig, Network, NetworkAttachmentSpec, NetworkSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
     Placement, PortConfig, PublishMode, ReplicatedService, Service, ServiceSpec, TaskSpec, object, service_spec,
 };
-use crate::store::{ApplyError, LEVEL, MemoryStore, create, update};
+use crate::model;
+use crate::store::{ApplyError, MemoryStore, create, update};
+use crate::version::LEVEL;
 
 fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations { name: name.into(), ..Annotations::default() })
@@ -211,7 +212,7 @@ async fn responses_with_large_tasks_are_split_below_the_message_limit() {
     let listed = control.list_tasks(Request::new(request)).await.unwrap();
     let request = WatchServiceRequest { r#ref: "web".into(), parts: true, ..WatchServiceRequest::default() };
     let service = control.watch_service(request).await.unwrap().next().await.unwrap().unwrap();
-    let swarm = control.watch_swarm(WatchSwarmRequest { parts: true }).await.unwrap().next().await.unwrap().unwrap();
+    let swarm = control.watch_swarm().await.unwrap().next().await.unwrap().unwrap();
     assert!(listed.more && service.more && swarm.more);
     let request = Request::new(GetNetworkRequest { r#ref: "back".into() });
     let network = control.get_network(request).await.unwrap();

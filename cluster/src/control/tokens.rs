@@ -31,7 +31,7 @@ impl ControlService {
         }
         let now_ns = self.env.clock.now_ns();
         let mut new_token = LimitedToken {
-            id: self.env.chance.id(),
+            id: self.env.random.id(),
             role: request.role,
             expires_at_ns: lifetime.map(|lifetime| now_ns.saturating_add(duration::nanoseconds(lifetime))),
             uses_left: request.uses,

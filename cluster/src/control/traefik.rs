@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::routes::context::base_context;
 use crate::routes::import::find_regressions;
 use crate::routes::protection::Cause;
-use crate::store::{RECORDS_SINCE, View, remove_record, require_min_schema_level};
+use crate::store::{View, remove_record};
 
 const CONFIG_BYTES_MAX: usize = 1 << 20;
 
@@ -54,8 +54,6 @@ impl ControlService {
             if view.record("") == config_to_store {
                 return Ok((Vec::new(), (true, Default::default())));
             }
-            require_min_schema_level(view, RECORDS_SINCE, "`route import`")
-                .map_err(|it| Error::conflict(it.to_string()))?;
             if stored_version(view) != request.seen_version {
                 return Err(out_of_sequence_error("the imported configuration"));
             }

@@ -100,8 +100,8 @@ pub(super) fn is_in_slot_or_node(view: &View, task: &Task, slot_or_node: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Annotations, Node, NodeDescription, NodeState, NodeStatus, ServiceSpec, TaskStatus};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     fn view() -> View {

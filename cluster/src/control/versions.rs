@@ -9,12 +9,12 @@ use super::secrets::check_data_size;
 use super::services::count_service_tasks;
 use super::updates::with_new_spec;
 use super::{ControlService, logins, out_of_sequence_error, refs, spec};
+use crate::api::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::error::Error;
 use crate::model::{
     Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, Phase, RESTART, Service, blob_references,
     is_in_place_on_change, requires_replacement,
 };
-use crate::proto::{RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
 use crate::store::releases::STACK_LABEL;
 use crate::store::{View, update};
 

@@ -5,6 +5,11 @@ use tonic::{Request, Response, Status};
 
 use super::idempotency::IdempotencyKey;
 use super::{ControlService, refs};
+use crate::api::volume_control_server::VolumeControl;
+use crate::api::{
+    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, AssignVolumesResponse, CheckVolumesRequest,
+    CheckVolumesResponse,
+};
 use crate::api::{
     BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
     ListVolumesResponse, OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse,
@@ -13,25 +18,22 @@ use crate::api::{
 use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::model::{Node, NodeState, Service, ServiceSpec};
-use crate::proto::volume_control_server::VolumeControl;
-use crate::proto::{
-    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, AssignVolumesResponse, CheckVolumesRequest,
-    CheckVolumesResponse,
-};
 use crate::scheduler::preview;
-use crate::store::{VOLUMES_SINCE, View, create, require_min_schema_level, update};
+use crate::store::{View, create, update};
 use crate::volumes::requests::plan_operations;
 use crate::volumes::role::backup_role;
 use crate::volumes::{backup_health, existing, with_current_copies};
 
 /// Implements a gRPC service with the inherent methods of the same names.
 macro_rules! delegate_unary {
-    ($service:ident: $($method:ident($request:ident) -> $response:ident;)*) => {
+    ($service:ident: $($method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
         #[tonic::async_trait]
         impl $service for ControlService {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let key = IdempotencyKey::from_request(&request);
-                super::warnings::respond(key.run_with_key(self.$method(request.into_inner()))).await
+                let response = Response::new(key.run_with_key(self.$method(request.into_inner())).await?);
+                $(let response = crate::previous_release::write_warnings(response, |it| &it.$warnings);)?
+                Ok(response)
             })*
         }
     };
@@ -109,12 +111,11 @@ impl ControlService {
             return Ok(StartOperationResponse { ids: vec![self.start_restore(request).await?.id] });
         }
         let ids = self.decide_and_commit(|view| {
-            require_level(view, VOLUMES_SINCE, "a volume operation")?;
             let view = &with_current_copies(view);
             let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
             let planned_operations = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
             let assign_id = |operation| {
-                let operation_id = self.env.chance.id();
+                let operation_id = self.env.random.id();
                 (create(VolumeOperation { id: operation_id.clone(), ..operation }), operation_id)
             };
             Ok(planned_operations.into_iter().map(assign_id).unzip())
@@ -159,10 +160,6 @@ impl ControlService {
         });
         Ok(CancelOperationResponse { id: operation_id.await? })
     }
-}
-
-pub(super) fn require_level(view: &View, schema_level: u32, feature: &str) -> Result<(), Error> {
-    require_min_schema_level(view, schema_level, feature).map_err(|error| Error::conflict(error.to_string()))
 }
 
 /// Resolves a node reference; `None` if it is empty. A host that has rejoined the swarm has two nodes with its name, and this returns the

@@ -30,7 +30,7 @@ impl ControlService {
             None => Some(full_snapshot(view, &id)),
         };
         let responses = self.spawn_watch_stream(build_response, |response| response.removed);
-        Ok(if request.parts { chunking::split_responses(responses) } else { responses })
+        Ok(chunking::split_responses(responses))
     }
 
     /// Starts a watch stream. For each store change, `build_response` computes a response from the previous and the newest swarm state. The
@@ -123,7 +123,7 @@ fn build_watch_response<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     #[test]

@@ -24,8 +24,6 @@ const SESSION_POLL_MS: u64 = 100;
 /// Tracks how much of the network state that the leader sent to a node has been applied there.
 #[derive(Debug, Default)]
 pub(super) struct ApplyProgress {
-    /// Whether the node acknowledges the assignment sets that it has applied.
-    acknowledges: bool,
     /// The version of the network tables up to which all changes have been sent to the node.
     sent_version: u64,
     /// The assignment messages that the node has not yet acknowledged, oldest first. Each entry holds the value of `sent_version` before
@@ -37,16 +35,10 @@ pub(super) struct ApplyProgress {
 }
 
 impl ApplyProgress {
-    /// Creates the tracker for a node that has not been sent any network updates yet. `sends_acks` is whether the node acknowledges the
-    /// updates that it applies.
-    pub(super) fn new(sends_acks: bool) -> Self {
-        Self { acknowledges: sends_acks, ..Self::default() }
-    }
-
     /// Records that the node was sent all network changes up to store version `version`. `set_number` is the sequence number of the
     /// assignment message that the node must acknowledge, or `None` if its networks did not change.
     pub(super) fn record_sent(&mut self, version: u64, set_number: Option<u64>) {
-        if let Some(set_number) = set_number.filter(|_| self.acknowledges) {
+        if let Some(set_number) = set_number {
             let is_full = self.pending.len() >= PENDING_SETS_MAX;
             match self.pending.back_mut().filter(|_| is_full) {
                 Some(last_pending) => last_pending.1 = set_number,
@@ -114,7 +106,7 @@ impl Shared {
         else {
             return true;
         };
-        let (mut is_drain_unconfirmed, mut balancer_waits, mut proxy_acks) = (false, Vec::new(), Vec::new());
+        let (mut balancer_waits, mut proxy_acks) = (Vec::new(), Vec::new());
         for network in &task.networks {
             let Some(version) = tables.network_table(&network.network_id).map(Table::version) else { continue };
             for node in tables.view().nodes_of_network(&network.network_id) {
@@ -123,7 +115,6 @@ impl Shared {
                     continue;
                 }
                 let Some(session) = self.sessions.session_of(&node.id) else { continue };
-                is_drain_unconfirmed |= !session.progress.borrow().acknowledges;
                 let wait_for_ack = async move {
                     let timeout = self.env.clock.sleep(self.timing.drain_timeout()).map(|()| {
                         tracing::warn!(node.id = %node.id, "timed out waiting for the node to update its load \
@@ -138,7 +129,7 @@ impl Shared {
             }
         }
         let (balancer_acks, proxy_acks) = tokio::join!(join_all(balancer_waits), join_all(proxy_acks));
-        balancer_acks.contains(&false) || proxy_acks.contains(&false) || is_drain_unconfirmed
+        balancer_acks.contains(&false) || proxy_acks.contains(&false)
     }
 
     /// Waits until a node that runs the HTTP proxy has applied the configuration of store version `version`, or is marked as down. Returns
@@ -172,7 +163,7 @@ mod tests {
 
     #[test]
     fn has_applied_version_is_true_only_after_node_acks_all_updates_up_to_it() {
-        let mut node = ApplyProgress::new(true);
+        let mut node = ApplyProgress::default();
         node.record_sent(10, Some(1));
         assert!(!node.has_applied_version(10));
         node.record_applied(1);
@@ -191,7 +182,7 @@ mod tests {
 
     #[test]
     fn task_drain_stops_waiting_for_timed_out_node_until_its_next_ack() {
-        let node = watch::Sender::new(ApplyProgress::new(true));
+        let node = watch::Sender::new(ApplyProgress::default());
         let at_once = |version| wait_for_applied_version(&node, version, std::future::pending()).now_or_never();
         node.send_modify(|node| (1..=2).for_each(|version| node.record_sent(version, Some(version))));
         assert_eq!(at_once(1), None);
@@ -202,14 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn dispatcher_bounds_pending_acks_and_does_not_wait_for_nodes_without_ack_support() {
-        let (mut stuck, mut silent) = (ApplyProgress::new(true), ApplyProgress::new(false));
+    fn dispatcher_bounds_pending_acks() {
+        let mut stuck = ApplyProgress::default();
         for version in 1..10_000 {
             stuck.record_sent(version, Some(version));
-            silent.record_sent(version, Some(version));
         }
         assert!(stuck.pending.len() <= PENDING_SETS_MAX && !stuck.has_applied_version(9_000));
         stuck.record_applied(9_999);
-        assert!(stuck.has_applied_version(9_999) && silent.has_applied_version(9_999));
+        assert!(stuck.has_applied_version(9_999));
     }
 }

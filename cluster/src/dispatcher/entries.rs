@@ -201,11 +201,11 @@ impl EntriesBuilder<'_> {
     }
 
     /// Maps each target port of the service's proxy routes to the port on which `task` serves it. The map is empty unless `network` is the
-    /// ingress network and the task's node supports routes.
+    /// ingress network .
     fn route_ports(&self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
         let (view, task_ports) = (self.view, &task.endpoint.route_ports);
         let is_ingress = || view.networks().get(network).is_some_and(|network| network.spec.ingress);
-        if task_ports.is_empty() || !is_ingress() || !view.node_of(task).is_some_and(Node::supports_routes) {
+        if task_ports.is_empty() || !is_ingress() {
             return BTreeMap::new();
         }
         let Some(service) = view.services().get(&task.service_id) else { return BTreeMap::new() };

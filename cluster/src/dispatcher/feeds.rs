@@ -143,7 +143,7 @@ impl SessionSnapshot {
             underlay_mtu: settings.underlay_mtu,
             untranslated: settings.untranslated,
             network_keys: if self.encrypts { settings.network_keys } else { Vec::new() },
-            is_looked_at: self.is_usage_watched,
+            is_usage_watched: self.is_usage_watched,
             is_alone: settings.is_alone,
         }
     }

@@ -34,23 +34,24 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::debounce::Debouncer;
+use crate::api;
+use crate::api::{
+    AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
+    HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
+    TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
+};
 use crate::env::AgentEnv;
 use crate::model::{
     Cluster, HEARTBEAT_DEFAULT, NODE_PORT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX,
     TaskId, TaskReport, TaskStatus, is_usable_data_path_address,
 };
 use crate::node_reports::NodeReports;
-use crate::proto::{
-    AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
-    HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
-    TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
-};
 use crate::store::Store;
 use crate::streams::StreamTasks;
 use crate::timing::Timing;
 use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer, Peers};
 use crate::usage::UsageHub;
-use crate::{api, proto};
+use crate::version;
 use drains::ApplyProgress;
 use nodes::{NodeChanges, reported_condition, set_node_state};
 use sessions::Sessions;
@@ -64,8 +65,6 @@ const MASS_FAILURE_MESSAGE: &str =
     "heartbeat failure of more than half of the nodes at once: the manager may have lost its network";
 /// The number of messages queued for a node. A slow node blocks only its own stream.
 const STREAM_DEPTH: usize = 4;
-/// The state schema version from which managers support node network reports.
-const REPORTS_SINCE: u32 = 1;
 
 /// Checks whether nodes are silent because this manager was unreachable.
 pub(crate) type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
@@ -343,9 +342,7 @@ impl Shared {
         let Some(node) = view.nodes().get(id) else { return Ok(()) };
         let is_not_ready = node.status.state != NodeState::Ready;
         let network_report = network_report.filter(fits_size_limit);
-        // Network reports are stored only once every manager supports them.
-        let changed_report = network_report
-            .filter(|report| self.store.level() >= REPORTS_SINCE && !node.has_same_network_report(report));
+        let changed_report = network_report.filter(|report| !node.has_same_network_report(report));
         // The text of a disk error is not updated, because each change is a write to the Raft log.
         let is_stored = match (node.condition(), condition) {
             (NodeCondition::Restarting, NodeCondition::Normal) => true,
@@ -498,7 +495,7 @@ fn printable_hostname(reported_hostname: &str) -> String {
 type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl proto::dispatcher_server::Dispatcher for Dispatcher {
+impl api::dispatcher_server::Dispatcher for Dispatcher {
     type SessionStream = MessageStream<SessionMessage>;
     type AssignmentsStream = MessageStream<SplicedAssignments>;
 
@@ -522,6 +519,11 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
         if !store.view().nodes().contains_key(&caller.node_id) {
             return Err(Status::not_found(crate::error::node_removed_message(&caller.node_id)));
         }
+        let description =
+            request.description.clone().or_else(|| store.view().node(&caller.node_id)?.description.clone());
+        if let Some(description) = description.filter(|description| version::is_too_old(description.level)) {
+            return Err(version::refusal(&format!("node {} runs", description.hostname)).into());
+        }
         self.shared.reject_duplicate_node(&caller).await?;
         let cluster_version = store.view().cluster().map_or(0, |cluster| cluster.meta.version);
         self.shared.sessions.reset_rate_limit_on_change(&caller.node_id, cluster_version);
@@ -536,7 +538,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
                 conflicting_node.id
             )));
         }
-        let progress = ApplyProgress::new(request.acknowledges);
+        let progress = ApplyProgress::default();
         let (heartbeat_period, schema_level) = (self.shared.heartbeat_period(), store.level());
         let session = self.shared.sessions.register_node_session(
             &caller.node_id,
@@ -552,7 +554,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
         let view = store.view();
         let registration = self.shared.nodes.update_nodes(vec![caller.node_id.clone()], move |node| {
             let is_first_registration = node.description.is_none();
-            let (condition, message) = reported_condition(request.condition, &request.disk_trouble);
+            let (condition, message) = reported_condition(request.condition, &request.unready_reason);
             set_node_state(node, NodeState::Ready, condition, &message, now_ns);
             if let Some(addr) = addr {
                 node.status.addr = node.display_address(addr.ip().to_canonical()).to_string();
@@ -609,7 +611,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
             network_report,
             usage: resource_usage,
             busy_quarters,
-            disk_trouble: disk_error,
+            unready_reason: disk_error,
             restart_pending,
             health: node_health,
             condition,
@@ -628,7 +630,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
         }
         let store = self.shared.store.as_ref();
         if store.level() > session.level && !is_restarting {
-            // Make the node register again, because the store can now hold fields that the older schema dropped from its registration.
+            // Make the node register again, because the store can now hold the parts of its description that the previous level lacks.
             return Err(Status::failed_precondition(
                 "all managers have been upgraded since this node registered: register again",
             ));
@@ -649,7 +651,7 @@ impl proto::dispatcher_server::Dispatcher for Dispatcher {
             self.shared.record_agent_restart(&caller.node_id).await;
         }
         // Add jitter, or all nodes would send heartbeats at once after a leader change.
-        let next_period = heartbeat_period.mul_f64(self.shared.env.chance.within(0.9..1.1));
+        let next_period = heartbeat_period.mul_f64(self.shared.env.random.within(0.9..1.1));
         Ok(Response::new(HeartbeatResponse { period_ns: nanoseconds(next_period), measured_tasks }))
     }
 

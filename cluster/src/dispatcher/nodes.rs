@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::model::{Node, NodeCondition, NodeId, NodeState, views};
+use crate::model::{Node, NodeCondition, NodeId, NodeState};
 use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_into_transactions, update};
 
 type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
@@ -129,14 +129,13 @@ pub(super) fn set_node_state(node: &mut Node, state: NodeState, condition: NodeC
     node.set_condition(condition, message);
 }
 
-/// The condition and the status message of a node that reports `error`. Earlier releases send no condition with it.
+/// The condition and the status message of a node that reports `error`.
 pub(super) fn reported_condition(condition: Option<i32>, error: &str) -> (NodeCondition, String) {
     let message = Node::disk_error_message(error);
     let condition = match condition.map(NodeCondition::try_from) {
         _ if message.is_empty() => NodeCondition::Normal,
         Some(Ok(NodeCondition::NetworkError)) => NodeCondition::NetworkError,
-        Some(_) => NodeCondition::DiskError,
-        None => views::node_condition(&message),
+        _ => NodeCondition::DiskError,
     };
     (condition, message)
 }

@@ -8,12 +8,12 @@ use super::super::assignments::SentAssignments;
 use super::super::drains::ApplyProgress;
 use super::super::tables::{AffectedNodes, Directory};
 use super::*;
+use crate::api::{AssignmentsMessage, SplicedAssignments, StoreAction};
 use crate::env::AgentEnv;
 use crate::model::{
     AssignmentKey, Batch, BlobKind, BlobVersion, Change, Cluster, Node, NodeAvailability, NodeDescription, NodeState,
-    ROUTES_SINCE, Service,
+    Service,
 };
-use crate::proto::{AssignmentsMessage, SplicedAssignments, StoreAction};
 use crate::store::{MemoryStore, Store, create, update};
 use crate::timing::Timing;
 
@@ -47,7 +47,7 @@ impl Swarm {
             })
         };
         let mut swarm = Self { store: Arc::default(), directory: Directory::default(), sent: BTreeMap::new() };
-        swarm.commit(vec![create(cluster), node("edge", ROUTES_SINCE), node("inner", ROUTES_SINCE), node("old", 1)]);
+        swarm.commit(vec![create(cluster), node("edge", crate::version::LEVEL), node("inner", crate::version::LEVEL)]);
         swarm.commit(vec![create(service), certificate("a.localhost"), certificate("unused.localhost")]);
         swarm
     }
@@ -75,16 +75,11 @@ impl Swarm {
 }
 
 #[test]
-fn old_proxy_without_trusted_from_support_is_stopped_until_upgraded() {
+fn proxy_options_reach_the_proxies() {
     let mut swarm = Swarm::new();
     swarm.receive("edge");
     let options = ProxyOptions { trusted_from: vec!["10.0.0.0/8".into()], ..ProxyOptions::default() };
     swarm.commit(vec![swarm.store.view().put_record("", options)]);
-    assert_eq!(Vec::from_iter(swarm.receive("edge").into_values()), [None, None, None]);
-
-    let mut node = Node::clone(swarm.store.view().nodes().get("edge").unwrap());
-    node.description.as_mut().unwrap().level = crate::store::RECORDS_SINCE;
-    swarm.commit(vec![update(node)]);
     let entries = swarm.receive("edge");
     assert!(matches!(entries["settings"].as_deref(), Some(Entry::Settings(it)) if it.front.trusted_from.len() == 1));
 }
@@ -94,7 +89,7 @@ fn dispatcher_sends_tls_certificates_and_routes_only_to_proxy_nodes() {
     let mut swarm = Swarm::new();
     let all = ["certificate/a.localhost", "routes/s", "settings"];
     assert_eq!(Vec::from_iter(swarm.receive("edge").into_keys()), all);
-    assert!(swarm.receive("inner").is_empty() && swarm.receive("old").is_empty());
+    assert!(swarm.receive("inner").is_empty());
 
     let mut cluster = Cluster::clone(swarm.store.view().cluster().unwrap());
     cluster.spec.proxy.as_mut().unwrap().constraints = vec!["node.id==inner".into()];
@@ -131,8 +126,11 @@ async fn dispatcher_waits_for_proxy_while_its_agent_restarts() {
     let dispatcher = Dispatcher::new(swarm.store.clone(), Timing::default(), AgentEnv::system(), stop.clone());
     let (shared, node) = (&dispatcher.shared, "edge".into());
     let register = || {
-        let (period, progress) = (shared.heartbeat_period(), ApplyProgress::new(true));
-        shared.sessions.register_node_session(&node, &stop, period, progress, ROUTES_SINCE, Default::default()).unwrap()
+        let (period, progress) = (shared.heartbeat_period(), ApplyProgress::default());
+        shared
+            .sessions
+            .register_node_session(&node, &stop, period, progress, crate::version::LEVEL, Default::default())
+            .unwrap()
     };
     let mut waiting = std::pin::pin!(shared.wait_for_proxy(&node, 2));
     register();

@@ -250,7 +250,7 @@ impl Sessions {
                 previous_session.ended.cancel();
             }
             let session = Session {
-                id: self.env.chance.id(),
+                id: self.env.random.id(),
                 ended: stop_token.child_token(),
                 updates: watch::Sender::new(()),
                 progress: watch::Sender::new(progress),

@@ -31,7 +31,7 @@ struct Waiting {
 
 /// The task with its node's report applied, or `None` if that changes nothing.
 pub(crate) fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Option<Task> {
-    // A leader running skep 0.2.0 may have stored this error without its cause.
+    // The stored error may lack its cause.
     let is_same_error = !task.status.err.is_empty() && task.status.err == report.status.err;
     let has_new_cause = is_same_error && report.cause.is_some() && report.cause != task.error_cause();
     let followed = blob_references(&task.spec.container).filter(|(_, it)| it.updates_in_running_task());
@@ -114,8 +114,7 @@ async fn commit_task_statuses(
             // Reports that do not fit in one transaction are committed by the next loop iteration.
             let Some(transaction) = batch_into_transactions(action_groups, BATCH).into_iter().next() else { break };
             match store.propose(transaction.actions).await {
-                // Mark the committed task status reports as processed. The store may drop fields that an older manager does not support, so
-                // such a report would always differ from the stored task and be committed again forever.
+                // Mark the committed task status reports as processed.
                 Ok(_) => processed_ids.extend(ids.into_iter().take(transaction.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if transaction.units == 1 => {
@@ -132,7 +131,7 @@ async fn commit_task_statuses(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Cluster, ContainerHealth, ContainerStatus, TaskState, TaskStatus};
+    use crate::model::{TaskState, TaskStatus};
     use crate::store::TRANSACTION_BYTES_MAX;
     use crate::store::{MemoryStore, create};
 
@@ -142,20 +141,6 @@ mod tests {
 
     fn task(state: TaskState) -> Task {
         Task { id: "t".into(), status: status(state), ..Task::default() }
-    }
-
-    #[tokio::test]
-    async fn commit_task_statuses_terminates_when_old_store_schema_drops_health_field() {
-        let store = MemoryStore::new();
-        let cluster = Cluster { id: "c".into(), level: 0, ..Cluster::default() };
-        store.propose(vec![create(cluster), create(task(TaskState::Starting))]).await.unwrap();
-        store.enforce_schema_level();
-        let container = ContainerStatus { health: ContainerHealth::Healthy.into(), ..ContainerStatus::default() };
-        let report = TaskStatus { container: Some(container), ..status(TaskState::Running) };
-        commit_task_statuses(&store, &crate::env::SystemClock, BTreeMap::from([("t".into(), report.into())]))
-            .await
-            .unwrap();
-        assert_eq!(store.view().tasks()["t"].state(), TaskState::Running);
     }
 
     #[test]

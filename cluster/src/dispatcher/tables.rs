@@ -404,10 +404,9 @@ impl Directory {
             return std::mem::take(proxy_nodes).into_iter().collect();
         };
         let (is_selected, mut affected_nodes) = (proxy_node_filter(spec), Vec::new());
-        let can_run_proxy = |node: &Node| node.supports_routes() && !node.ignores_proxy_options(view.proxy_options());
         let all_nodes = self.proxy.has_new_settings(view, changed_objects).then(|| view.nodes().keys());
         for id in all_nodes.into_iter().flatten().chain(&changed_objects.nodes) {
-            let has_changed = match view.node(id).is_some_and(|node| can_run_proxy(node) && is_selected(node)) {
+            let has_changed = match view.node(id).is_some_and(|node| node.has_registered() && is_selected(node)) {
                 true => proxy_nodes.insert(id.clone()).is_none(),
                 false => proxy_nodes.remove(id).is_some(),
             };
@@ -461,12 +460,11 @@ fn update_reverse_index<K: Ord, V: Ord + Clone>(
     }
 }
 
-/// When a node's address, liveness, name or skep version changes, marks its tasks and attachments as changed too.
+/// When a node's address, liveness or name changes, marks its tasks and attachments as changed too.
 fn include_objects_of_moved_nodes(previous_view: &View, view: &View, changed_objects: &mut ChangedObjects) {
     let has_moved = |id: &&NodeId| {
         node_reachability(previous_view, id) != node_reachability(view, id)
             || node_name(previous_view, id) != node_name(view, id)
-            || previous_view.node(id).map(Node::supports_routes) != view.node(id).map(Node::supports_routes)
     };
     let moved_nodes: BTreeSet<&NodeId> = changed_objects.nodes.iter().filter(has_moved).collect();
     if moved_nodes.is_empty() {

@@ -4,11 +4,11 @@ use proptest::prelude::*;
 
 use super::super::assignments::SentAssignments;
 use super::*;
+use crate::api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::model::{
     Annotations, Attachment, Batch, Blob, BlobReference, BlobVersion, NetworkAttachment, NetworkAttachmentSpec, Node,
     NodeAttachment, NodeDescription, NodeState, Service, TaskStatus,
 };
-use crate::proto::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
 use crate::store::{create, remove, update};
 
 fn commit(view: &mut Arc<View>, actions: Vec<StoreAction>) {
@@ -175,8 +175,8 @@ fn node_is_assigned_only_secrets_its_tasks_may_need() {
 }
 
 /// Creates the object, or replaces the one with the same ID.
-fn put(view: &View, object: impl Into<object::Object>) -> StoreAction {
-    let mut object = object.into();
+fn put(view: &View, object: impl Into<crate::api::Object>) -> StoreAction {
+    let mut object = object.into().object.unwrap();
     let stored = match &mut object {
         object::Object::Node(o) => view.nodes().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),
         object::Object::Service(o) => view.services().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),

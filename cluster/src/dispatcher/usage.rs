@@ -108,8 +108,8 @@ fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::Node;
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

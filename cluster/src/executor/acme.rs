@@ -84,7 +84,6 @@ pub fn is_staging_directory(url: &str) -> bool {
 
 /// The credentials of an external account binding (RFC 8555, section 7.3.4).
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AccountBinding {
     /// The ID of the external account binding's key.
     pub key_id: String,

@@ -27,7 +27,6 @@ pub trait DnsClient: Send + Sync + 'static {
 
 /// How long the leader waits for a TXT record to be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DnsTiming {
     /// How long [`DnsClient::check`] may keep failing.
     pub timeout: Duration,

@@ -10,18 +10,14 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use super::ExecutorError;
 use crate::api::BinaryStatus;
 
-/// The metadata key for the rollback state in the `GetBinary` response. Unlike a new gRPC service, metadata passes through a manager that
-/// runs 0.2.0.
 /// The metadata of a `GetBinary` response that tells one agent process from the next.
 pub(crate) const AGENT_PID_KEY: &str = "skep-agent-pid";
+/// The metadata of a `GetBinary` response with the rollback state.
 const ROLLBACK_KEY: &str = "skep-rollback-bin";
 
 /// Whether a node returns to its old binary when a new agent fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Rollback {
-    /// The node cannot roll back an upgrade, like nodes that run skep 0.2.0.
-    Unsupported,
     /// The node can roll back, and no upgrade is in progress.
     Available,
     /// An upgrade of the node's skep binary is in progress, and the node can still roll back to the previous binary.
@@ -36,7 +32,6 @@ impl Rollback {
 
     pub(crate) fn write_to(&self, metadata: &mut MetadataMap) {
         let metadata_value = match self {
-            Self::Unsupported => return,
             Self::Available => "available",
             Self::Armed => "armed",
             Self::Performed(reason) => &format!("performed {reason}"),
@@ -47,11 +42,10 @@ impl Rollback {
     pub(crate) fn read_from(metadata: &MetadataMap) -> Self {
         let bytes = metadata.get_bin(ROLLBACK_KEY).and_then(|value| value.to_bytes().ok()).unwrap_or_default();
         match &*String::from_utf8_lossy(&bytes) {
-            "available" => Self::Available,
             "armed" => Self::Armed,
             metadata_value => metadata_value
                 .strip_prefix("performed ")
-                .map_or(Self::Unsupported, |reason| Self::Performed(reason.to_owned())),
+                .map_or(Self::Available, |reason| Self::Performed(reason.to_owned())),
         }
     }
 }
@@ -75,26 +69,16 @@ pub trait Upgrader: Send + Sync + 'static {
     /// binary is unchanged then.
     async fn install(&self, sha256: &str, content: BoxStream<'static, Bytes>) -> Result<(), ExecutorError>;
 
-    /// Makes the agent stop and execute the installed binary.
+    /// Makes the agent stop and execute the installed binary. If the new agent does not connect within `limit`, the node returns to the
+    /// binary that runs now.
     ///
     /// # Errors
     /// The installed binary does not run here. The agent keeps running then.
-    async fn restart(&self) -> Result<(), ExecutorError>;
-
-    /// Restarts the agent like [`Self::restart`], with automatic rollback on nodes that support it. If the upgraded agent does not connect
-    /// within the time limit, the node reverts to the binary that is running now.
-    ///
-    /// # Errors
-    /// As [`Self::restart`].
-    async fn restart_within(&self, _limit: Duration) -> Result<(), ExecutorError> {
-        self.restart().await
-    }
+    async fn restart(&self, limit: Duration) -> Result<(), ExecutorError>;
 
     /// The state of the automatic rollback to the previous binary.
     ///
     /// # Errors
     /// The rollback state cannot be read.
-    async fn rollback(&self) -> Result<Rollback, ExecutorError> {
-        Ok(Rollback::Unsupported)
-    }
+    async fn rollback(&self) -> Result<Rollback, ExecutorError>;
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use async_trait::async_trait;
 
 use super::{Duplex, ExecutorError};
-use crate::proto::{FoundVolume, KeptVolumes, VolumeStep, VolumeStepResult};
+use crate::api::{FoundVolume, KeptVolumes, VolumeStep, VolumeStepResult};
 
 /// A node's volumes.
 #[async_trait]

@@ -15,7 +15,6 @@ pub trait WebhookSender: Send + Sync + 'static {
 
 /// A request to a webhook.
 #[derive(Clone)]
-#[non_exhaustive]
 pub struct WebhookRequest {
     /// The URL, which must be kept secret.
     pub url: String,
@@ -33,7 +32,6 @@ impl fmt::Debug for WebhookRequest {
 
 /// A webhook's response. It has no body, since error pages often quote the URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WebhookResponse {
     /// The HTTP status.
     pub status: u16,

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::peer::Peer;
 use crate::api::images_client::ImagesClient;
@@ -146,7 +146,7 @@ impl ImageExchange {
         }
     }
 
-    /// Sends the image report to the leader. Returns true if the leader accepted it, or does not support reports.
+    /// Sends the image report to the leader. Returns true if the leader accepted it.
     async fn report_images(&self, request: TellImagesRequest) -> bool {
         let send_report =
             async { self.shared.call_with_timeout(self.shared.connect_to_leader().await?.tell(request)).await };
@@ -157,7 +157,7 @@ impl ImageExchange {
                     reason = transport::describe_status(&status),
                     "cannot report the local images to the leader"
                 );
-                status.code() == Code::Unimplemented
+                false
             }
         }
     }
@@ -276,10 +276,8 @@ impl ImagePeers for ImageExchange {
         let leader_call = async { self.shared.connect_to_leader().await?.seek(request).await };
         let reason = match self.shared.call_with_timeout(leader_call).await.map(|response| response.service_images) {
             Ok(Some(images)) => return Ok(images.names),
-            Err(status) if !matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {
-                transport::describe_status(&status)
-            }
-            _ => "it refused the request; upgrade it if it runs an older version".to_owned(),
+            Ok(None) => "its response has no list".to_owned(),
+            Err(status) => transport::describe_status(&status),
         };
         Err(ExecutorError::Temporary(format!("cannot ask the leader which images services use: {reason}")))
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use super::kept::kept_names;
 use super::placement::awaited_version;
 use super::{Entry, Inventory, SharedInventory, Volumes, is_asked};
+use crate::api::KeptVolumes;
 use crate::data_guard::waits_for_data;
 use crate::model::NodeId;
-use crate::proto::KeptVolumes;
 use crate::store::View;
 
 /// Each node is asked this often while a service names a volume.

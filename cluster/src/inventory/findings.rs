@@ -3,8 +3,8 @@
 use itertools::Itertools;
 
 use super::Inventory;
+use crate::api::{FoundVolume, VolumeCopy};
 use crate::model::{Node, Service};
-use crate::proto::{FoundVolume, VolumeCopy};
 use crate::store::View;
 
 pub(crate) struct Finding<'a> {

@@ -7,27 +7,13 @@ use std::collections::BTreeMap;
 use itertools::Itertools;
 
 use super::{DataMap, Inventory};
+use crate::api::{Platform, VolumeCopy};
 use crate::model::{Node, NodeDescription, Service, TaskSpec};
-use crate::proto::{KeptVolumes, Platform, VolumeCopy};
 use crate::releases::pending_specs;
 use crate::store::View;
 
 /// The maximum number of slots that a message lists by name.
 const NAMED_SLOTS_MAX: usize = 3;
-
-impl KeptVolumes {
-    /// Why no prune may remove this node's volume, if it is protected.
-    pub fn reason_to_keep(&self, name: &str) -> Option<String> {
-        self.names.iter().find(|(pattern, _)| matches(pattern, name)).map(|(_, reason)| reason.clone())
-    }
-}
-
-pub(super) fn matches(pattern: &str, name: &str) -> bool {
-    match pattern.split_once('*') {
-        Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
-        None => pattern == name,
-    }
-}
 
 /// The names of the data volumes in one of a service's specs, with `*` for the part that depends on the slot or the node.
 pub(super) fn name_patterns<'a>(service: &'a Service, spec: &'a TaskSpec) -> impl Iterator<Item = String> + 'a {
@@ -78,7 +64,7 @@ pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String,
 }
 
 impl View {
-    /// The rule for a recorded copy, which also reaches the nodes of older releases.
+    /// The rule for a recorded copy.
     pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
         let slot_names = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
             0 => service.name().to_owned(),

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Inventory;
 use super::predecessors::ByKey;
+use crate::api::{DataIdentity, FoundMount, FoundVolume, VolumeCopy};
 use crate::model::{Node, Service, Task};
-use crate::proto::{DataIdentity, FoundMount, FoundVolume, VolumeCopy};
 use crate::store::{ServiceSlot, View};
 
 /// The nodes and slots of assigned tasks, by volume name.
@@ -81,7 +81,10 @@ impl<'a> DataMap<'a> {
             };
             self.services().flat_map(patterns_of).collect()
         });
-        patterns.iter().filter(move |(pattern, _)| super::kept::matches(pattern, name)).map(|(_, service)| *service)
+        patterns
+            .iter()
+            .filter(move |(pattern, _)| crate::api::matches_volume_pattern(pattern, name))
+            .map(|(_, service)| *service)
     }
 
     /// Counts a task that has just been assigned.

@@ -1,6 +1,6 @@
 //! What is on the nodes' disks, and what follows from it: where a task runs, what it is warned of, and what a prune keeps.
 //!
-//! The inventory is in the leader's memory only. A node that is down, does not answer or runs an older release is *unknown*: its last
+//! The inventory is in the leader's memory only. A node that is down or does not answer is *unknown*: its last
 //! report and the store's records still count as data there, and the lack of a report proves nothing. `docs/design/volumes.md` has the rules.
 
 pub(crate) mod collector;
@@ -21,8 +21,8 @@ pub(crate) use self::findings::find_problems;
 pub(crate) use self::locations::DataMap;
 pub(crate) use self::placement::Choice;
 pub(crate) use self::predecessors::Likelihood;
+use crate::api::{FoundVolume, VolumeCopy};
 use crate::model::{Node, NodeId};
-use crate::proto::{FoundVolume, VolumeCopy};
 use crate::store::{Store, View};
 
 /// A node's volumes, by name.

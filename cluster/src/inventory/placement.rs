@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use itertools::Itertools;
 
 use super::locations::{DataMap, Location};
+use crate::api::VolumeCopy;
 use crate::model::{NodeId, Service, Task, TaskState};
-use crate::proto::VolumeCopy;
 use crate::store::View;
 
 /// What a slot's volumes mean for its task. A slot without a choice may run on any node.
@@ -99,7 +99,7 @@ impl<'a> DataMap<'a> {
         let choose = |(slot, (task, volumes))| Some((slot, self.reconcile(service, task, volumes)?));
         let slots = Vec::from_iter(meant_by_slot.keys().copied());
         let mut choices: BTreeMap<_, _> = meant_by_slot.into_iter().filter_map(choose).collect();
-        // While one replica waits, another must not take one of its copies by chance, or draw other services to an empty one.
+        // While one replica waits, another must not take one of its copies by random, or draw other services to an empty one.
         if let Some(wait) = choices.values().find(|choice| matches!(choice, Choice::Wait(_))).cloned() {
             slots.into_iter().for_each(|slot| _ = choices.entry(slot).or_insert_with(|| wait.clone()));
         }

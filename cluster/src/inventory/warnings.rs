@@ -17,7 +17,7 @@ impl<'a> DataMap<'a> {
         let warn_of_volume = |name: &String| {
             let record = view.volume_copy(name, &node.id);
             let changed_data = || view.changed_data_warning(record?);
-            let has_slot = |copy: &crate::proto::VolumeCopy| copy.slots.contains(&task.slot_name());
+            let has_slot = |copy: &crate::api::VolumeCopy| copy.slots.contains(&task.slot_name());
             if record.is_some_and(has_slot)
                 && (task.slot == 0 || view.copies_of_volume(name).filter(|it| has_slot(it)).count() == 1)
             {

@@ -138,7 +138,7 @@ impl LogBroker {
 
     /// Generates a request ID.
     pub(super) fn new_id(&self) -> String {
-        self.shared.env.chance.id()
+        self.shared.env.random.id()
     }
 
     /// The node's user-facing name.
@@ -272,8 +272,6 @@ impl LogBroker {
             };
             let Some(message) = message else { return Ok(()) };
             let LogBatch { id: subscription, mut lines, end: final_status } = message.into();
-            // A node of an older release mistakes a tunnel request for a subscription without tasks, so fail the waiting client.
-            self.fail_unsupported_tunnel(node, &subscription);
             let reader_tx =
                 self.shared.lock_subscription_readers().get(&subscription).cloned().ok_or_else(disconnected_error)?;
             unfinished_reader.get_or_insert_with(|| reader_tx.clone());
@@ -297,8 +295,8 @@ impl LogBroker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreAction;
     use crate::model::{BrokerRequest, Service, Task, TaskState, TaskStatus};
-    use crate::proto::StoreAction;
     use crate::store::{MemoryStore, create};
 
     type Orders = mpsc::Receiver<Result<SubscriptionMessage, Status>>;

@@ -384,7 +384,7 @@ impl Reader {
         options: LogOptions,
         search: Option<LogSearch>,
     ) -> Option<&mut Subscription> {
-        let id = self.shared.env.chance.id();
+        let id = self.shared.env.random.id();
         let request = BrokerRequest::Read { id: id.clone(), task_ids: task_ids.to_vec(), options, search };
         let (sender, events) = mpsc::channel(DEPTH);
         self.shared.lock_subscription_readers().insert(id.clone(), sender);
@@ -460,11 +460,6 @@ impl Reader {
                     lines.retain(|line| line.origin.is_none());
                     return self.queue_lines(id, lines);
                 };
-                // The leader can apply `until` itself, unless the node has already limited the lines by `tail`.
-                let needs_node = search.pattern.is_some() || search.until_ns.is_some() && self.options.tail.is_some();
-                if needs_node && lines.iter().any(|line| line.origin.is_none()) {
-                    return self.abandon_subscription(id, "is too old to filter logs: upgrade it");
-                }
                 lines.retain(|line| search.until_ns.is_none_or(|until| line.line.timestamp_ns <= until));
                 self.queue_lines(id, lines);
             }

@@ -91,7 +91,7 @@ impl LogBroker {
                     let map_stream_error = move |_: Status| Status::from(interrupted_error.clone());
                     Ok(stream_until_leadership_lost(node_messages.map_err(map_stream_error).boxed(), leadership_token.clone()))
                 }
-                Err(_) => Err(Error::not_supported(format!("node {name} runs a release without tunnels: upgrade it"))),
+                Err(_) => Err(unreachable_error()),
             },
             () = self.clock().sleep(OPEN_TIMEOUT) => Err(unavailable_error(format!("node {name} did not answer in time"))),
         }
@@ -129,15 +129,6 @@ impl LogBroker {
         drop(tunnels_by_id);
         client.called.send(node_messages.boxed()).map_err(|_| disconnected_error())?;
         Ok(client.parts)
-    }
-
-    /// Fails a pending tunnel to a task's container. Called when the node responds to the tunnel request as if it were a log request, which
-    /// means that the node is too old to support tunnels.
-    pub(super) fn fail_unsupported_tunnel(&self, node: &NodeId, id: &str) {
-        let mut tunnels_by_id = self.pending_tunnels();
-        if tunnels_by_id.get(id).is_some_and(|client| client.node == *node) {
-            tunnels_by_id.remove(id);
-        }
     }
 }
 

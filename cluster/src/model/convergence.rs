@@ -72,7 +72,7 @@ impl<'a> ServiceTasks<'a> {
 
     /// The task of each slot in a job's current run: the one that completed, or else the newest.
     pub fn job_tasks(&self) -> BTreeMap<TaskSlot, &'a Task> {
-        let rank_task = |task: &Task| (task.has_completed(), task.made_at_version, task.meta.created_at_ns);
+        let rank_task = |task: &Task| (task.has_completed(), task.created_at_version, task.meta.created_at_ns);
         let mut tasks_by_slot: BTreeMap<TaskSlot, (&Task, Option<&Node>)> = BTreeMap::new();
         for &(task, node) in self.tasks.iter().filter(|(task, _)| task.job_iteration == self.service.job_iteration()) {
             if tasks_by_slot.get(&task.task_slot()).is_none_or(|(slot_task, _)| rank_task(slot_task) < rank_task(task))
@@ -93,7 +93,7 @@ impl<'a> ServiceTasks<'a> {
         let Mode::Replicated(replicas) = self.service.spec.mode else { return None };
         let expected_count = usize::try_from(self.service.effective_replicas(replicas)).unwrap_or(usize::MAX);
         let fills_slot = |task: &&Task| {
-            let is_starting = task.state() < TaskState::Running && task.made_at_version >= self.service.spec_version;
+            let is_starting = task.state() < TaskState::Running && task.created_at_version >= self.service.spec_version;
             task.desired_state != TaskState::Remove && !is_starting
         };
         let filled_slots: BTreeSet<_> =

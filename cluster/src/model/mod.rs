@@ -32,12 +32,12 @@ mod task_reason;
 mod template;
 mod tunnel;
 mod update;
-pub(crate) mod views;
 mod volume;
 
 pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
-pub use self::task_diff::{NOT_ADJUSTED, is_dirty, within_new_limit};
+pub(crate) use self::task_diff::NOT_ADJUSTED;
+pub use self::task_diff::{is_dirty, within_new_limit};
 pub(crate) use self::task_diff::{is_on_ingress_network, ports_match, requires_replacement, updated_in_place};
 pub(crate) use self::task_reason::TaskReport;
 pub use self::task_reason::{TaskCause, TaskReason};
@@ -52,7 +52,7 @@ pub(crate) use crate::api::{
     ManagerStatus, Meta, NodeAuthority, NodeRole, NodeState, Placement, PlacementStrategy, Reachability, Rebalance,
     RestartCondition, RootCa, UpdateFailureAction, UpdateOrder,
 };
-pub(crate) use crate::proto::{NodeCondition, UpdateDetails};
+pub(crate) use crate::api::{NodeCondition, UpdateDetails};
 pub use assignment::{AssignedNetwork, NetworkEndpoint, NetworkService, NetworkTables};
 pub(crate) use assignment::{Assignment, AssignmentKey, Assignments, Batch, Change};
 pub(crate) use attachment::Attachment;
@@ -71,8 +71,8 @@ pub use network::{PREDEFINED_NETWORKS, VXLAN_OPTION, has_public_address, is_encr
 pub use node::Node;
 pub(crate) use node::{NodeAttachment, NodeSpec, NodeStatus, is_usable_data_path_address};
 pub(crate) use option_secret::{OptionSecret, check_may_leave_managers};
+pub(crate) use proxy::proxy_node_filter;
 pub use proxy::{ProxyEntries, dialled_port};
-pub(crate) use proxy::{ROUTES_SINCE, proxy_node_filter};
 pub(crate) use resources::{FreeResources, ResourceKind};
 pub use service::{Endpoint, Mode, PortConfig, SPEC_BYTES_MAX, Schedule, Service};
 pub(crate) use service::{EndpointSpec, ServiceSpec, UpdateStatus, VirtualIp};

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::{
     Annotations, ManagerStatus, Meta, NetworkId, NetworkReport, NodeAuthority, NodeAvailability, NodeCondition,
-    NodeDescription, NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources, views,
+    NodeDescription, NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources,
 };
 
 /// The desired configuration of a node.
@@ -29,8 +29,8 @@ pub struct NodeStatus {
     pub addr: String,
     /// When this state began, nanoseconds since the epoch (leader's clock).
     pub since_ns: i64,
-    /// What `message` describes; `None` in a node that was neither stored nor received.
-    pub(crate) condition: Option<NodeCondition>,
+    /// What `message` describes.
+    pub(crate) condition: NodeCondition,
 }
 
 /// The address of a node's load balancer on a network.
@@ -84,11 +84,11 @@ impl Node {
                                        skep-agent\" there, on one manager at a time";
 
     pub(crate) fn condition(&self) -> NodeCondition {
-        self.status.condition.unwrap_or_else(|| views::node_condition(&self.status.message))
+        self.status.condition
     }
 
     pub(crate) fn set_condition(&mut self, condition: NodeCondition, message: &str) {
-        self.status.condition = Some(condition);
+        self.status.condition = condition;
         message.clone_into(&mut self.status.message);
     }
 
@@ -126,7 +126,7 @@ impl Node {
     }
 
     /// Whether new tasks may be scheduled on the node.
-    pub fn may_take_tasks(&self) -> bool {
+    pub(crate) fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready
             && self.spec.availability == NodeAvailability::Active
             && !self.is_unready()

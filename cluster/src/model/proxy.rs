@@ -6,9 +6,6 @@ use skep_routes::config::Entry;
 
 use super::{NetworkEndpoint, Node, PortConfig, PortProtocol, ProxySpec, RoutePort, Service, ServiceSpec, constraints};
 
-/// The schema level that introduced routes.
-pub(crate) const ROUTES_SINCE: u32 = 2;
-
 /// The leader's part of a proxy's configuration, by [`Entry::key`]. Unchanged entries are shared between versions.
 pub type ProxyEntries = imbl::OrdMap<String, Arc<Entry>>;
 
@@ -47,12 +44,7 @@ impl NetworkEndpoint {
     }
 }
 
-impl Node {
-    /// Whether this node's agent can run a proxy, and open its tasks' ports to the proxies.
-    pub(crate) fn supports_routes(&self) -> bool {
-        self.description.as_ref().is_some_and(|description| description.level >= ROUTES_SINCE)
-    }
-}
+impl Node {}
 
 impl ServiceSpec {
     /// Whether a service label starts with `traefik.`, in any case.

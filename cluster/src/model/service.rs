@@ -299,7 +299,7 @@ impl Service {
     }
 
     /// Whether the service would have volume affinity with `spec`.
-    pub fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
+    pub(crate) fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
         if spec.volume_affinity {
             return spec.task.has_writable_local_volumes();
         }

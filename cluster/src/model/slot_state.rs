@@ -15,14 +15,12 @@ const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
 
 /// What a slot of a service or job is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SlotState {
     /// The task does not run yet, or has yet to outlast the tasks that failed in a row before it.
     Starting,
     /// The task runs.
     Running,
     /// The slot's tasks keep failing.
-    #[non_exhaustive]
     CrashLoop {
         /// The task runs, and has outlasted the one before it, unless that ran for 30 seconds or exited with 0.
         is_serving: bool,
@@ -135,7 +133,7 @@ mod tests {
             let end_ns = task.status.running_at_ns + seconds * SECOND_NS;
             let failed = task.with_later_state(TaskState::Failed, "failed", end_ns).unwrap();
             (task.failures, task.not_before_ns) = (failed.consecutive_failure_count(), end_ns);
-            (task.status.running_at_ns, task.made_at_version) = (end_ns, task.made_at_version + 1);
+            (task.status.running_at_ns, task.created_at_version) = (end_ns, task.created_at_version + 1);
             history.push(Task { desired_state: TaskState::Shutdown, ..failed });
         }
         SlotState::of(&task, &Vec::from_iter(&history), task.status.running_at_ns + uptime * SECOND_NS)

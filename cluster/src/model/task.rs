@@ -245,7 +245,7 @@ pub struct Task {
     /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch. 0 means since its creation.
     pub waiting_since_ns: i64,
     /// The Raft index of the state for which the task was created; 0 if an older release created the task.
-    pub made_at_version: u64,
+    pub created_at_version: u64,
     /// The number of consecutive failures of earlier tasks in the same slot.
     pub failures: u32,
     /// The job iteration that the task belongs to, if any.
@@ -279,8 +279,8 @@ impl Task {
     }
 
     /// Orders the tasks of a slot, oldest first, regardless of the clocks of the leaders that created them.
-    pub fn creation_order_key(&self) -> (u64, i64, &TaskId) {
-        (self.made_at_version, self.meta.created_at_ns, &self.id)
+    pub(crate) fn creation_order_key(&self) -> (u64, i64, &TaskId) {
+        (self.created_at_version, self.meta.created_at_ns, &self.id)
     }
 
     /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch.
@@ -466,7 +466,7 @@ impl Task {
             not_before_ns,
             assigned_resources,
             waiting_since_ns,
-            made_at_version,
+            created_at_version,
             failures,
             job_iteration,
             preferred_node,
@@ -476,7 +476,7 @@ impl Task {
         (
             (task_id, spec, spec_version, annotations, service_annotations, networks, endpoint),
             (assigned_resources, default_log_driver, &status.details.expected_data),
-            (service_id, slot, node_id, preferred_node, made_at_version, job_iteration),
+            (service_id, slot, node_id, preferred_node, created_at_version, job_iteration),
             (desired_state, restarts_ns, not_before_ns, waiting_since_ns, failures, single_since),
         )
     }

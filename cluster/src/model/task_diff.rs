@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Prefix of the status error of a running task whose in-place update has not been applied.
-pub const NOT_ADJUSTED: &str = "not changed yet: ";
+pub(crate) const NOT_ADJUSTED: &str = "not changed yet: ";
 
 /// Whether an update has to replace the task; `node` is its node, if known. Changes that can be applied in place do not
 /// count.

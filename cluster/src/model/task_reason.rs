@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Task, TaskState, TaskStatus, views};
+use super::{Task, TaskState, TaskStatus};
 use crate::api::DataExpectation;
 
 macro_rules! task_reasons {
     ($($(#[$doc:meta])* $variant:ident $name:literal,)*) => {
         /// Why a task waits or has failed.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum TaskReason {
             $($(#[$doc])* $variant,)*
         }
@@ -90,7 +89,6 @@ impl TaskReason {
 
 /// The machine-readable reason why a task is waiting or has failed, with the name of the volume involved, if any.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TaskCause {
     /// Why the task waits or has failed.
     pub reason: TaskReason,
@@ -130,7 +128,7 @@ pub(crate) struct TaskDetails {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct TaskReport {
     pub status: TaskStatus,
-    /// The cause of the status's error. Nodes that run 0.2.0 send none.
+    /// The cause of the status's error.
     pub cause: Option<TaskCause>,
     /// The versions in the running container of the secrets and configs that change in place, by ID. Empty if the node does not say.
     pub blob_versions: BTreeMap<String, u64>,
@@ -176,7 +174,7 @@ impl Task {
     }
 
     /// The reason code for the task's `waits_for` message; `None` if the message is empty.
-    pub fn waits_for_reason(&self) -> Option<TaskReason> {
+    pub(crate) fn waits_for_reason(&self) -> Option<TaskReason> {
         self.reason_for(Field::WaitsFor)
     }
 
@@ -233,7 +231,7 @@ impl Task {
             // A task in the `New` or `Missed` state has only one possible cause of error, so no stored reason is needed.
             (Field::Error, TaskState::New) => Some(TaskReason::NoAddress),
             (Field::Error, TaskState::Missed) => Some(TaskReason::RunMissed),
-            _ => Some(self.stored_cause(field).map_or_else(|| views::classify_text(self, field), |it| it.reason)),
+            _ => Some(self.stored_cause(field).map_or(TaskReason::Unknown, |it| it.reason)),
         }
     }
 
@@ -277,17 +275,6 @@ mod tests {
     }
 
     #[test]
-    fn task_reason_follows_error_message_when_stored_reason_label_is_stale() {
-        let mut view =
-            crate::api::Task::from(task(TaskState::Pending, "").with_error(TaskReason::DataUnavailable, "lost"));
-        view.status.as_mut().unwrap().err = "no suitable node".into();
-        let mut task = Task::from(view);
-        assert_eq!(task.reason(), Some(TaskReason::NoSuitableNode));
-        task.status.err.clear();
-        assert_eq!(task.reason(), None);
-    }
-
-    #[test]
     fn task_reason_labels_do_not_affect_node_assignment_and_are_removed_on_recovery() {
         let healthy = task(TaskState::Preparing, "");
         let waiting = healthy.clone().with_waits_for(TaskReason::DependencyFailed, "db");
@@ -296,20 +283,5 @@ mod tests {
         waiting.set_status(healthy.to_report());
         assert_eq!(waiting.reason(), Some(TaskReason::DependencyFailed));
         assert_eq!(waiting.without_waits(), healthy);
-    }
-
-    #[test]
-    fn task_error_texts_of_0_2_0_map_to_task_reasons() {
-        for (state, text, name) in [
-            (TaskState::Failed, "task: non-zero exit (255): stopped: its machine went down", "machine-down"),
-            (TaskState::Failed, "task: stopped: nobody has said in time that it may go on", "lease-expired"),
-            (TaskState::Failed, "task: unhealthy container: stopped: its machine went down", "unhealthy"),
-            (TaskState::Running, "not changed yet: its files: bad template", "files-not-updated"),
-            (TaskState::Running, "not changed yet: memory in use", "settings-not-updated"),
-            (TaskState::Pending, "waits for the move of volume a: see `skep volume ps`", "volume-operation"),
-            (TaskState::Rejected, "anything else", "unknown"),
-        ] {
-            assert_eq!(task(state, text).reason().map(TaskReason::name), Some(name));
-        }
     }
 }

@@ -133,7 +133,7 @@ impl Service {
     }
 
     /// Whether an update skips a slot because its next task could run only on `node`, which accepts no tasks.
-    pub fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
+    pub(crate) fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
         let accepts_no_tasks = node.spec.availability != NodeAvailability::Active || node.is_unready();
         accepts_no_tasks && self.required_node_for_slot(slot) == Some(node.id.as_str())
     }

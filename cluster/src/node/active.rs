@@ -32,6 +32,7 @@ use super::task_group::TaskGroup;
 use super::{NodeConfig, NodeError};
 use crate::agent::{Agent, AgentConfig, HealthState};
 use crate::api::control_client::ControlClient;
+use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
 use crate::ca::ExternalCaClient;
 use crate::env::Clock;
@@ -39,7 +40,6 @@ use crate::error::{error_kind_of_status, format_error_chain};
 use crate::executor::ExecutorError;
 use crate::images::ImageExchange;
 use crate::model::{NodeAuthority, NodeRole};
-use crate::proto::dispatcher_client::DispatcherClient;
 use crate::raft::{RaftNode, SystemFiles};
 use crate::store::{Store, View};
 use crate::transport::{Caller, ConnectionKind, Managers, Peers, Tls};
@@ -99,10 +99,10 @@ impl ActiveNode {
     ) -> Result<Arc<Self>, NodeError> {
         files.recover_raft_reset()?;
         let node_state = files.load_state()?;
-        let tls = Arc::new(Tls::new(files.load_tls_credentials(&config.surroundings.clock)?));
-        let peer_connections = Arc::new(Peers::new(tls.clone(), config.timing, config.surroundings.clock.clone()));
+        let tls = Arc::new(Tls::new(files.load_tls_credentials(&config.env.clock)?));
+        let peer_connections = Arc::new(Peers::new(tls.clone(), config.timing, config.env.clock.clone()));
         let managers = {
-            let clock = config.surroundings.clock.clone();
+            let clock = config.env.clock.clone();
             let managers = Managers::new(
                 peer_connections.clone(),
                 &node_state.node_id,
@@ -502,7 +502,7 @@ impl ActiveNode {
     }
 
     fn clock(&self) -> &dyn Clock {
-        self.config.surroundings.clock.as_ref()
+        self.config.env.clock.as_ref()
     }
 
     fn role(&self) -> NodeRole {
@@ -534,7 +534,7 @@ impl ActiveNode {
     /// Serves the node port: images and volumes for other nodes, managers' new addresses and upgrades.
     async fn serve_node_port(self: &Arc<Self>, stop: CancellationToken) {
         let Some(image_store) = self.config.executor.shelf() else { return };
-        let clock = self.config.surroundings.clock.clone();
+        let clock = self.config.env.clock.clone();
         let image_exchange =
             ImageExchange::new(image_store, self.managers.clone(), self.tls.clone(), self.config.timing, clock);
         self.config.executor.meet(Arc::new(image_exchange.clone()));
@@ -542,7 +542,7 @@ impl ActiveNode {
         let services = self
             .address_change_routes()
             .add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)))
-            .add_service(crate::proto::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
+            .add_service(crate::api::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
         image_exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
     }
 
@@ -561,7 +561,7 @@ impl ActiveNode {
             health: self.health.clone(),
             drain: crate::agent::DRAIN_DEFAULT,
             timing: self.config.timing,
-            env: self.config.surroundings.clone(),
+            env: self.config.env.clone(),
         };
         while let Err(source) = Agent::new(config.clone()).run(stop.clone()).await {
             let error = file_error("use", &config.state_dir)(source);
@@ -592,7 +592,7 @@ impl ActiveNode {
             managers: self.managers.clone(),
             outside: self.external_ca_client(),
             timing: self.config.timing,
-            env: self.config.surroundings.clone(),
+            env: self.config.env.clone(),
             disk: Arc::new(SystemFiles::default()),
             snapshot_interval: DEFAULT_SNAPSHOT_INTERVAL,
             fresh_certificate: self.fresh_certificate.clone(),

@@ -213,8 +213,7 @@ mod tests {
         let node = crate::model::Node { id: "n".into(), role: NodeRole::Manager, ..Default::default() };
         let actions = vec![crate::store::create(node)];
         let mut view = View::default();
-        view.apply_transaction(&crate::proto::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
-            .unwrap();
+        view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
         let call_from = |peer: &str, caller: &str| IncomingCall {
             peer: Peer { caller: manager(peer), ..Peer::default() },
             passed_on: peer != caller,

@@ -10,6 +10,7 @@ use skep_common::duration::{self, nanoseconds};
 
 use super::NodeError;
 use super::layout::{file_error, write_private_file};
+use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::ca;
 use crate::env::AgentEnv;
 use crate::model::subnet::subnets_overlap;
@@ -17,10 +18,10 @@ use crate::model::{
     Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
     Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat_period,
 };
-use crate::proto::{InitRequest, StoreAction, StoreTransaction, object, store_action};
 use crate::raft::DiskKey;
-use crate::store::{ApplyError, LEVEL, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
+use crate::store::{ApplyError, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
 use crate::transport::Caller;
+use crate::version::LEVEL;
 
 const CONTEXT: &[u8] = b"bootstrap 1";
 const DEFAULT_POOL: &str = "10.0.0.0/8";
@@ -87,7 +88,7 @@ pub(super) fn build_bootstrap_transaction(
     first_node.manager_status =
         Some(ManagerStatus { addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(), ..Default::default() });
     let ingress_network = Network {
-        id: env.chance.id().into(),
+        id: env.random.id().into(),
         spec: NetworkSpec {
             annotations: Annotations { name: "ingress".into(), ..Annotations::default() },
             driver: "overlay".into(),

@@ -10,7 +10,6 @@ use super::local::SwarmStatus;
 
 /// The addresses on which a swarm member listens and the peers that connect to it. A host firewall has to allow these.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MemberAddresses {
     /// The host's local address for the overlay tunnels. Behind NAT, it differs from the advertised address.
     pub data_path: IpAddr,

@@ -27,7 +27,7 @@ use super::manager::ManagerDeps;
 use crate::api;
 use crate::client;
 use crate::control::REQUEST_METADATA;
-use crate::env::{AgentEnv, Chance, Clock};
+use crate::env::{AgentEnv, Clock, Random};
 use crate::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
 use crate::raft::{Leadership, RaftNode};
 use crate::store::Store;
@@ -62,7 +62,7 @@ struct Inner {
     peers: Arc<Peers>,
     timing: Timing,
     clock: Arc<dyn Clock>,
-    rng: Arc<dyn Chance>,
+    rng: Arc<dyn Random>,
     /// Routes served by every manager.
     local_routes: Routes,
     /// Routes served only by the leader; `None` while this manager is not, or not yet, leading.
@@ -87,7 +87,7 @@ impl LeaderProxy {
     ) -> Self {
         let leadership = raft.leadership();
         let anonymous_limiter = EvictingLimiter::new(ANONYMOUS_MAX);
-        let (peers, timing, AgentEnv { clock, chance: rng, .. }) = (deps.peers.clone(), deps.timing, deps.env.clone());
+        let (peers, timing, AgentEnv { clock, random: rng, .. }) = (deps.peers.clone(), deps.timing, deps.env.clone());
         let log_throttle = LogThrottle::new(clock.clone());
         let proxy_state = Inner {
             raft,
@@ -316,7 +316,7 @@ impl Inner {
         }
     }
 
-    /// Whether the request was forwarded to the leader of a different term. Earlier releases do not send the term.
+    /// Whether the request was forwarded to the leader of a different term.
     fn is_from_other_term(&self, headers: &HeaderMap) -> bool {
         let term = headers.get(TERM_METADATA).and_then(|term| term.to_str().ok()?.parse().ok());
         term.is_some_and(|term: u64| term != self.leadership.borrow().term)

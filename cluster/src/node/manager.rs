@@ -22,13 +22,18 @@ use crate::api::alert_control_server::AlertControlServer;
 use crate::api::backup_control_server::BackupControlServer;
 use crate::api::ca_server::CaServer;
 use crate::api::control_server::ControlServer;
+use crate::api::dispatcher_server::DispatcherServer;
 use crate::api::images_server::ImagesServer;
 use crate::api::log_broker_server::LogBrokerServer;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembershipServer;
 use crate::api::release_control_server::ReleaseControlServer;
 use crate::api::route_keys_server::RouteKeysServer;
+use crate::api::route_settings_server::RouteSettingsServer;
+use crate::api::routes_server::RoutesServer;
 use crate::api::traefik_import_server::TraefikImportServer;
+use crate::api::volume_control_server::VolumeControlServer;
+use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::ca::{CaService, ExternalCaClient};
 use crate::certificates::KeyRotation;
 use crate::client::REQUEST_BYTES_MAX;
@@ -40,19 +45,15 @@ use crate::inventory::SharedInventory;
 use crate::logs::LogBroker;
 use crate::model::{ManagerStatus, NodeId};
 use crate::problems::Monitor;
-use crate::proto::dispatcher_server::DispatcherServer;
-use crate::proto::route_settings_server::RouteSettingsServer;
-use crate::proto::routes_server::RoutesServer;
-use crate::proto::volume_control_server::VolumeControlServer;
-use crate::proto::{JoinRaftRequest, StoreTransaction, object, store_action};
 use crate::raft::{
     FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
 };
 use crate::scheduler::{HintSource, PlacementHints};
-use crate::store::{LEVEL, Store};
+use crate::store::Store;
 use crate::timing::Timing;
 use crate::transport;
 use crate::transport::{ConnectionKind, Managers, Peers, Tls};
+use crate::version::LEVEL;
 use crate::volumes::driver::Driver;
 
 /// How long `info` and `/health` keep reporting that this manager's leader-only tasks failed. The value is in milliseconds, before `Timing`
@@ -517,7 +518,7 @@ async fn prepare_leadership(
     Ok(raft.raise_schema_version().await?)
 }
 
-fn set_raft_id(action: &mut crate::proto::StoreAction, node_id: &str, raft_id: u64) {
+fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
     if let Some(store_action::Action::Create(created_object)) = &mut action.action
         && let Some(object::Object::Node(node)) = &mut created_object.object
         && node.id == node_id

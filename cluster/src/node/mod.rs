@@ -71,7 +71,7 @@ pub struct NodeConfig {
     /// The timeouts and intervals that the agent uses.
     pub timing: Timing,
     /// The clock and random number generator.
-    pub surroundings: AgentEnv,
+    pub env: AgentEnv,
     /// Exposes the node's health to other components.
     pub vitals: Vitals,
 }
@@ -79,7 +79,7 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// The client for external certificate authorities. It presents this node's certificate, if there is one.
     fn external_ca_client(&self, tls: Option<Arc<Tls>>) -> ExternalCaClient {
-        let clock = self.surroundings.clock.clone();
+        let clock = self.env.clock.clone();
         ExternalCaClient { tls, executor: self.executor.clone(), timing: self.timing, clock }
     }
 }
@@ -214,8 +214,8 @@ pub async fn run_until_signal(config: NodeConfig, stop_token: CancellationToken)
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_until(config: NodeConfig, stop_token: CancellationToken) -> Result<(), NodeError> {
-    let liveness = config.surroundings.liveness().clone();
+pub(crate) async fn run_until(config: NodeConfig, stop_token: CancellationToken) -> Result<(), NodeError> {
+    let liveness = config.env.liveness().clone();
     liveness.watch("command loop", run_node(config, stop_token)).await
 }
 
@@ -225,7 +225,7 @@ async fn run_node(config: NodeConfig, stop_token: CancellationToken) -> Result<(
     layout.remove_leftover_dirs()?;
     let (command_sender, command_receiver) = mpsc::channel(8);
     let service = LocalService::new(command_sender, config.vitals.clone());
-    let (stop_server, clock) = (CancellationToken::new(), config.surroundings.clock.clone());
+    let (stop_server, clock) = (CancellationToken::new(), config.env.clock.clone());
     let server_tasks = TaskGroup::new(stop_server.clone());
     let socket_server = local::serve_control_socket(layout.control_socket_path(), service.clone(), clock, stop_server)?;
     server_tasks.spawn("control socket server", socket_server);
@@ -266,7 +266,7 @@ impl Node {
         };
         // When the agent exits, pending requests get an error saying that it is stopping.
         let mut pending_responses = JoinSet::new();
-        let mut idle_timer = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
+        let mut idle_timer = self.config.env.clock.sleep(self.config.timing.idle_exit_timeout());
         let fatal_error = loop {
             let node_failure = async {
                 match &status {
@@ -308,7 +308,7 @@ impl Node {
                 }
                 Transition::Left if self.config.stays => {
                     status = SwarmStatus::Outside;
-                    idle_timer = self.config.surroundings.clock.sleep(self.config.timing.idle_exit_timeout());
+                    idle_timer = self.config.env.clock.sleep(self.config.timing.idle_exit_timeout());
                 }
                 Transition::Left => return Ok(()),
             }

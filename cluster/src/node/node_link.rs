@@ -9,13 +9,13 @@ use async_trait::async_trait;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::api::ReportVolumesRequest;
+use crate::api::node_volumes_client::NodeVolumesClient;
 use crate::api::{VolumeStep, VolumeStepResult};
 use crate::env::Clock;
 use crate::error::{Error, format_error_chain};
 use crate::inventory::Volumes;
 use crate::model::NODE_PORT;
-use crate::proto::ReportVolumesRequest;
-use crate::proto::node_volumes_client::NodeVolumesClient;
 use crate::store::{Store, View};
 use crate::timing::Timing;
 use crate::transport::{self, Tls};
@@ -81,10 +81,7 @@ impl StepTransport for GrpcStepTransport {
         let id = if node_id == LEADER { &self.local_node_id } else { node_id };
         let mut step_result = self.call(id, step, progress).await.unwrap_or_else(|status| {
             let is_retryable = status.code() != Code::Unimplemented;
-            let error = match is_retryable {
-                true => transport::describe_status(&status),
-                false => "its release has no volume operations: upgrade it".to_owned(),
-            };
+            let error = transport::describe_status(&status);
             VolumeStepResult { error: format!("request failed: {error}"), is_retryable, ..VolumeStepResult::default() }
         });
         for text in [&mut step_result.error, &mut step_result.note].into_iter().filter(|text| !text.is_empty()) {
@@ -95,12 +92,7 @@ impl StepTransport for GrpcStepTransport {
 
     async fn report_volumes(&self, node_id: &str, request: ReportVolumesRequest) -> Result<Volumes, Error> {
         let channel = self.dialer.connect_by_id(&self.store.view(), node_id).await?;
-        match NodeVolumesClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX).report_volumes(request).await
-        {
-            Err(status) if status.code() == Code::Unimplemented => {
-                Err(Error::not_supported("it runs an older release"))
-            }
-            response => Ok(response?.into_inner().found),
-        }
+        let mut client = NodeVolumesClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
+        Ok(client.report_volumes(request).await?.into_inner().found)
     }
 }

@@ -11,9 +11,9 @@ use super::layout::{Layout, file_error};
 use super::setup::{SetupOutcome, bind_manager_port, create_state_dir, parse_addresses};
 use super::state::{NodeFiles, State, StoredManager, parse_availability};
 use super::{NodeConfig, NodeError, bootstrap};
+use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
 use crate::ca::{self, IssuedCertificate};
 use crate::model::{Node, NodeRole, NodeSpec};
-use crate::proto::{InitRequest, RestoreFrom, StoreTransaction};
 use crate::releases::history::abort_saved_releases;
 use crate::store::{View, create, update};
 use crate::transport::Caller;
@@ -36,12 +36,12 @@ pub(super) async fn restore_swarm_from_backup(
         |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", backup_source.path));
     let mut view = crate::backup::decrypt_snapshot(&file, &backup_source.key).map_err(restore_error)?;
     let listener = bind_manager_port(&addresses.listen).await?;
-    let env = &config.surroundings;
+    let env = &config.env;
     let description = config.executor.describe(&addresses.data_path).await?;
     let advertised_addr: Option<SocketAddr> = addresses.advertise.parse().ok();
     let previous_node =
         advertised_addr.and_then(|socket_addr| find_own_node(&view, &description.hostname, socket_addr.ip()));
-    let id = previous_node.as_ref().map_or_else(|| env.chance.id(), |node| node.id.to_string());
+    let id = previous_node.as_ref().map_or_else(|| env.random.id(), |node| node.id.to_string());
     let now_ns = env.clock.now_ns();
     let caller = Caller {
         node_id: id.as_str().into(),

@@ -71,12 +71,12 @@ pub(super) async fn create_first_manager_state(
     }
     let listener = bind_manager_port(&addresses.listen).await?;
     let description = config.executor.describe(&addresses.data_path).await?;
-    let env = &config.surroundings;
+    let env = &config.env;
     let root_ca = ca::generate_root_ca(env.clock.now())?;
     let caller = Caller {
-        node_id: env.chance.id().into(),
+        node_id: env.random.id().into(),
         role: NodeRole::Manager,
-        cluster_id: env.chance.id(),
+        cluster_id: env.random.id(),
         addr: addresses.advertise.parse().ok(),
     };
     let key = NodeKey::generate()?;
@@ -162,7 +162,7 @@ async fn request_first_certificate(
     key: &NodeKey,
     join_params: JoinParams,
 ) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
-    let clock = &config.surroundings.clock;
+    let clock = &config.env.clock;
     let root = ca::fetch_root_certificate(manager_addr, token, config.timing, clock).await?;
     let channel = transport::channel_with_tls_config(
         manager_addr,

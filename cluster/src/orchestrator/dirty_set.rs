@@ -100,8 +100,8 @@ pub(super) fn services_with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
     use crate::model::{Dependency, Node, ServiceSpec, Task};
-    use crate::proto::{StoreAction, StoreTransaction};
     use crate::store::create;
 
     fn set(ids: &[&str]) -> BTreeSet<ServiceId> {

@@ -8,8 +8,8 @@ use super::restart::{eviction_reason, new_replacement_task, restart_policy_allow
 use super::slots::Slot;
 use super::task::create_task_action;
 use super::{Context, shutdown_task_action};
+use crate::api::StoreAction;
 use crate::model::{Node, NodeAvailability, Service, Task, TaskReason, TaskState, constraints};
-use crate::proto::StoreAction;
 use crate::reconciler::IdSource;
 use crate::store::update;
 

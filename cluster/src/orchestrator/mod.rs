@@ -32,8 +32,8 @@ use std::collections::BTreeSet;
 
 use self::dirty_set::DirtySet;
 use self::order::StartOrder;
+use crate::api::StoreAction;
 use crate::model::{Mode, Service, ServiceId, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
-use crate::proto::StoreAction;
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::routes::{RouteResolver, protection};
 use crate::store::{ChangeReader, View, update as store_update};

@@ -7,11 +7,11 @@ use super::conditions::{
     ANY_VERSION, CANNOT_START, Condition, check_dependency, find_dependency, is_rolled_back_since, rollback_cause,
 };
 use super::{Context, update};
+use crate::api::StoreAction;
 use crate::model::{
     Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateDetails,
     UpdateFailureAction, UpdateState, UpdateStatus,
 };
-use crate::proto::StoreAction;
 use crate::store::{AdmissionState, View};
 
 /// Which of a service's tasks may start in this reconciliation pass, given its `--after` dependencies.
@@ -64,7 +64,7 @@ impl StartOrder {
         Self {
             stand_in: None,
             hold_reason: fresh_start_hold_reason(view, service),
-            admission: needs_record.then(|| view.admit_spec(service)).flatten(),
+            admission: needs_record.then(|| view.admit_spec(service)),
             changed: without_dependency_status(service),
         }
     }
@@ -104,7 +104,7 @@ fn keeps_previous_spec(view: &View, service: &Service) -> bool {
     // Detect whether the job run that a forced update triggered is over. It is over if a task was created after the update but belongs to
     // an earlier run than the current one.
     let is_earlier_run = |task: &Task| {
-        task.made_at_version >= service.spec_version
+        task.created_at_version >= service.spec_version
             && task.job_iteration.is_some()
             && task.job_iteration != service.job_iteration()
     };

@@ -4,8 +4,8 @@
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::task_progress_deadline_ns;
 use super::{Context, shutdown_task_action};
+use crate::api::StoreAction;
 use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
-use crate::proto::StoreAction;
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 

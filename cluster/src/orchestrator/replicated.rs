@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::Slot;
 use super::{Context, Plan, set_desired_state_action, volumes};
+use crate::api::StoreAction;
 use crate::model::constraints::node_spread_attribute;
 use crate::model::{Service, Task, TaskSlot, TaskState};
-use crate::proto::StoreAction;
 use crate::store::View;
 
 /// Keeps or adds slots to reach the effective replica count, given `replicas` from the spec.

@@ -14,11 +14,11 @@ use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
 use super::{Context, relocate, shutdown_task_action, volumes};
+use crate::api::StoreAction;
 use crate::model::{
     Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, UpdateOrder,
     constraints, updated_in_place,
 };
-use crate::proto::StoreAction;
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 

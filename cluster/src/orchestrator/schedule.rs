@@ -4,9 +4,9 @@
 use skep_common::duration::SECOND_NS;
 
 use super::{Context, task};
+use crate::api::StoreAction;
 use crate::model::calendar::timetable::{RECHECK_NS, Timetable};
 use crate::model::{Overlap, Service, Task, TaskSlot, TaskState};
-use crate::proto::StoreAction;
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
 

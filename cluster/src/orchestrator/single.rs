@@ -15,7 +15,7 @@ use skep_common::duration::{SECOND_NS, nanoseconds};
 
 use super::Context;
 use crate::model::{Service, Task, TaskSlot, TaskState};
-use crate::store::{DETAILS_SINCE, View, schema_level};
+use crate::store::View;
 
 /// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
 const ORPHAN_RETENTION_NS: i64 = 3600 * SECOND_NS;
@@ -51,11 +51,9 @@ pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeM
     slot_occupants
 }
 
-/// Returns the task with its fencing turned off or on again, if its slot's pin has changed. Older managers would take it for fenced.
+/// Returns the task with its fencing turned off or on again, if its slot's pin has changed.
 pub(super) fn with_current_fencing(view: &View, service: &Service, task: &Task) -> Option<Task> {
-    let is_pinned = task.spec.single
-        && service.node_holding_slot_volumes(task.slot) == Some(task.node_id.as_str())
-        && schema_level(view) >= DETAILS_SINCE;
+    let is_pinned = task.spec.single && service.node_holding_slot_volumes(task.slot) == Some(task.node_id.as_str());
     let single_since = if is_pinned { Task::UNFENCED } else { view.version() };
     (task.is_on_its_node() && is_pinned != (task.single_since == Task::UNFENCED))
         .then(|| Task { single_since, ..task.clone() })

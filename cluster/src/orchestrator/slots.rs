@@ -107,8 +107,8 @@ pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Node, TaskSpec, TaskStatus};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     #[test]

@@ -1,11 +1,11 @@
 //! Creates tasks from a service's specification.
 
 use super::Context;
+use crate::api::StoreAction;
 use crate::model::{
     Annotations, Endpoint, EndpointSpec, NodeId, RoutePort, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus,
     ports_match,
 };
-use crate::proto::StoreAction;
 use crate::reconciler::IdSource;
 use crate::routes::{RouteResolver, target_ports};
 use crate::store::create as store_create;
@@ -40,7 +40,7 @@ pub(crate) fn new_task_for_slot(
         status: TaskStatus::created(context.now_ns),
         desired_state: if is_start_deferred || spec.task.single { TaskState::Ready } else { TaskState::Running },
         endpoint: task_endpoint(context, service),
-        made_at_version: context.view.version(),
+        created_at_version: context.view.version(),
         job_iteration: service.job_iteration(),
         default_log_driver: context.view.cluster().and_then(|cluster| cluster.spec.log_driver.clone()),
         ..Task::default()

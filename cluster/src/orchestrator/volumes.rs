@@ -38,10 +38,8 @@ pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots:
             return false;
         };
         let (view, names) = (context.view, task.volume_names(context.view.node_of(task)));
-        let has_other_volumes = task.has_started()
-            && view.tracks_data()
-            && !names.is_empty()
-            && names.iter().all(|name| view.volume_copy(name, node).is_none());
+        let has_other_volumes =
+            task.has_started() && !names.is_empty() && names.iter().all(|name| view.volume_copy(name, node).is_none());
         task.is_desired_to_run()
             && task.is_on_its_node()
             && view.node_of(task).is_some_and(|node| node.status.state == NodeState::Ready)

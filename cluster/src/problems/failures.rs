@@ -31,7 +31,7 @@ impl FailureLog {
             let slot = self.tasks.entry(task.service_id.clone()).or_default().entry(task.task_slot()).or_default();
             slot.retain(|other| other.id != task.id);
             slot.push(task.clone());
-            slot.sort_by_key(|task| Reverse(task.made_at_version));
+            slot.sort_by_key(|task| Reverse(task.created_at_version));
             let last_oom = slot.iter().position(|task| is_oom_kill(task));
             let limit = Kind::CrashLoop.threshold(view);
             let retained_failures =

@@ -8,7 +8,6 @@ use skep_common::duration::SECOND_NS;
 
 /// The unit of a problem kind's alert threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Unit {
     /// Failed tasks of one replica within an hour.
     Failures,
@@ -45,7 +44,6 @@ macro_rules! kinds {
     ($($variant:ident $name:literal, $delay_seconds:literal, $threshold:expr, $description:literal;)*) => {
         /// A kind of problem.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        #[non_exhaustive]
         pub enum Kind {
             $(#[doc = $description] $variant,)*
         }
@@ -59,19 +57,14 @@ macro_rules! kinds {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// A one-line description of this kind of problem.
-            pub fn description(self) -> &'static str {
-                match self { $(Self::$variant => $description,)* }
-            }
-
             /// How long a problem must last before it is alerted.
-            pub fn default_delay_ns(self) -> i64 {
+            pub(crate) fn default_delay_ns(self) -> i64 {
                 let seconds: i64 = match self { $(Self::$variant => $delay_seconds,)* };
                 seconds * SECOND_NS
             }
 
             /// The default value at which a problem is reported, if this kind has a threshold.
-            pub fn default_threshold(self) -> Option<(u64, Unit)> {
+            pub(crate) fn default_threshold(self) -> Option<(u64, Unit)> {
                 match self { $(Self::$variant => $threshold,)* }
             }
         }
@@ -117,7 +110,7 @@ impl Kind {
     ///
     /// # Errors
     /// If the kind has no threshold, or the value is out of range.
-    pub fn check_threshold(self, value: u64) -> Result<(), String> {
+    pub(crate) fn check_threshold(self, value: u64) -> Result<(), String> {
         let (_, unit) = self.default_threshold().ok_or_else(|| format!("{self} has no threshold, only a delay"))?;
         match (1..=unit.max()).contains(&value) {
             true => Ok(()),

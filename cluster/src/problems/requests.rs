@@ -8,8 +8,8 @@ use skep_routes::Route;
 
 use super::routes::auth_targets;
 use super::{Context, Evaluation, Kind, list_names};
+use crate::api::NodeFinding;
 use crate::model::{Node, Service, Task};
-use crate::proto::NodeFinding;
 
 /// After this time without a failure, a problem may only be waiting for requests that succeed.
 const QUIET_NS: i64 = 60 * SECOND_NS;

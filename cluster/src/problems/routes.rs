@@ -92,17 +92,7 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evalu
         }
         has_proxy_node = true;
         let error = node.network_report.as_ref().map_or("", |report| &report.proxy_error);
-        if !node.supports_routes() {
-            evaluation.add(
-                Kind::Proxy,
-                Object::node(node),
-                "its release of skep has no proxy",
-                "see `skep swarm upgrade`",
-            );
-        } else if node.ignores_proxy_options(context.view.proxy_options()) {
-            let cause = "its release of skep does not support the settings for fronts, so it runs no proxy";
-            evaluation.add(Kind::Proxy, Object::node(node), cause, "see `skep swarm upgrade`");
-        } else if !error.is_empty() {
+        if !error.is_empty() {
             let remedy = "remove the cause, or leave the node out with `skep swarm update --proxy-constraint`";
             evaluation.add(Kind::Proxy, Object::node(node), error, remedy);
         }

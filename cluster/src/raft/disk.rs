@@ -7,7 +7,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::codec::AgreedSchemaVersion;
 use super::disk_full::is_disk_full;
 use super::files::{FileSystem, OpenFile, file_error};
 use super::log::InMemoryLog;
@@ -127,7 +126,6 @@ pub(super) struct LogFile {
     files: Arc<dyn FileSystem>,
     path: PathBuf,
     key: Arc<DiskKey>,
-    agreed: AgreedSchemaVersion,
     file: Box<dyn OpenFile>,
     /// End offset of the records; zeros follow.
     length: u64,
@@ -160,7 +158,6 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed_schema_version: AgreedSchemaVersion,
     ) -> Result<(Self, InMemoryLog), RaftError> {
         let LogContents { memory: memory_log, length, number: record_count, last: last_record, end: tail_state } =
             match load_log_file(files.as_ref(), path, &key)? {
@@ -196,26 +193,19 @@ impl LogFile {
                 filled: file_length,
                 number: record_count,
                 soiled: true,
-                ..Self::from_empty_file(files, path, key, agreed_schema_version, file)
+                ..Self::from_empty_file(files, path, key, file)
             },
             memory_log,
         ))
     }
 
     /// Wraps an empty file.
-    fn from_empty_file(
-        files: Arc<dyn FileSystem>,
-        path: &Path,
-        key: Arc<DiskKey>,
-        agreed_schema_version: AgreedSchemaVersion,
-        file: Box<dyn OpenFile>,
-    ) -> Self {
+    fn from_empty_file(files: Arc<dyn FileSystem>, path: &Path, key: Arc<DiskKey>, file: Box<dyn OpenFile>) -> Self {
         let length = HEADER.len() as u64;
         Self {
             files,
             path: path.to_owned(),
             key,
-            agreed: agreed_schema_version,
             file,
             length,
             filled: length,
@@ -237,11 +227,10 @@ impl LogFile {
         files: Arc<dyn FileSystem>,
         path: &Path,
         key: Arc<DiskKey>,
-        agreed_schema_version: AgreedSchemaVersion,
         records: &[Record],
     ) -> Result<Self, RaftError> {
         let file = files.open(path, true).map_err(file_error("create", path))?;
-        let mut log_file = Self::from_empty_file(files, path, key, agreed_schema_version, file);
+        let mut log_file = Self::from_empty_file(files, path, key, file);
         let write_result =
             log_file.file.write(HEADER, 0).and_then(|()| records.iter().try_for_each(|r| log_file.write_record(r)));
         match write_result.and_then(|()| log_file.file.sync()) {
@@ -284,7 +273,7 @@ impl LogFile {
     }
 
     fn write_record(&mut self, record: &Record) -> Result<(), io::Error> {
-        let bytes = record::encode_record(record, self.number, &self.key, self.agreed.codec())?;
+        let bytes = record::encode_record(record, self.number, &self.key)?;
         self.file.write(&bytes, self.length)?;
         self.length += bytes.len() as u64;
         self.number += 1;

@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::env::{AgentEnv, Chance, SeededRng};
+use crate::env::{AgentEnv, Random, SeededRng};
 use crate::raft::types::Transaction;
 use crate::sim::managers::{Disk as SimulatedDisk, DiskFault};
 
@@ -26,9 +26,7 @@ const DISK_FAULTS: [DiskFault; 4] = [DiskFault::Nothing, DiskFault::Failing, Dis
 
 fn open(disk: &SimulatedDisk, power: &CancellationToken) -> Result<(LogFile, InMemoryLog), RaftError> {
     let files = Arc::new(disk.mounted(power.clone(), TaskTracker::new()));
-    let agreed = AgreedSchemaVersion::default();
-    agreed.set(1);
-    LogFile::open(files, Path::new("/raft/log"), Arc::new(DiskKey::new(&[3; 32]).unwrap()), agreed)
+    LogFile::open(files, Path::new("/raft/log"), Arc::new(DiskKey::new(&[3; 32]).unwrap()))
 }
 
 impl Machine {
@@ -63,8 +61,8 @@ impl Machine {
                 payload: EntryPayload::Blank,
             });
             let records = [Record::Append(entries.collect())];
-            let (files, key, agreed) = (self.log.files.clone(), self.log.key(), self.log.agreed.clone());
-            let copy = LogFile::create(files, &compaction_temp_path(&self.log.path), key, agreed, &records);
+            let (files, key) = (self.log.files.clone(), self.log.key());
+            let copy = LogFile::create(files, &compaction_temp_path(&self.log.path), key, &records);
             let _ = self.log.finish_compaction(copy);
         }
     }

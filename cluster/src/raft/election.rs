@@ -208,7 +208,7 @@ impl Elections {
         let is_leader_gone = metrics
             .current_leader
             .is_none_or(|leader| members_with_response(PreVoteResponse::Gone).any(|id| id == leader));
-        let jitter_factor = self.env.chance.within(1.0..1.3);
+        let jitter_factor = self.env.random.within(1.0..1.3);
         let still_waits_for_leader = !is_leader_gone
             && self.contact.time_since_contact() < self.timing.leader_silence_timeout().mul_f64(jitter_factor);
         !still_waits_for_leader
@@ -216,7 +216,7 @@ impl Elections {
     }
 
     fn random_jitter(&self) -> Duration {
-        self.timing.heartbeat_interval().mul_f64(self.env.chance.within(0.05..0.4))
+        self.timing.heartbeat_interval().mul_f64(self.env.random.within(0.05..0.4))
     }
 }
 

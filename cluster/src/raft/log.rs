@@ -21,15 +21,14 @@ use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageEr
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use super::codec::AgreedSchemaVersion;
 use super::disk::{self, LogFile};
 use super::disk_full::DiskSpace;
 use super::files;
 use super::record::{LogEntry, Record};
 use super::snapshot::SnapshotFile;
 use super::{DiskKey, RaftError, RaftId, TypeConfig};
+use crate::api::{LogPosition, StoreTransaction};
 use crate::env::spawn_with_result_channel;
-use crate::proto::{LogPosition, StoreTransaction};
 use crate::store::View;
 
 /// Maximum entry bytes per record, before encoding, when the log is rewritten.
@@ -48,7 +47,6 @@ pub(super) struct Log {
     disk: Arc<Mutex<LogFile>>,
     copying: Arc<Mutex<()>>,
     disk_space: DiskSpace,
-    agreed: AgreedSchemaVersion,
     /// The last entry covered by the on-disk snapshot, if any.
     snapshot: Option<watch::Receiver<Option<LogId<RaftId>>>>,
     tip: watch::Sender<LogProgress>,
@@ -100,20 +98,14 @@ impl Log {
     ///
     /// # Errors
     /// If the file cannot be read or written, or has corruption that a crash cannot explain.
-    pub(super) fn open(
-        path: &Path,
-        key: Arc<DiskKey>,
-        disk_space: DiskSpace,
-        agreed_version: AgreedSchemaVersion,
-    ) -> Result<Self, RaftError> {
-        let (log_file, memory_log) = LogFile::open(disk_space.files(), path, key, agreed_version.clone())?;
+    pub(super) fn open(path: &Path, key: Arc<DiskKey>, disk_space: DiskSpace) -> Result<Self, RaftError> {
+        let (log_file, memory_log) = LogFile::open(disk_space.files(), path, key)?;
         Ok(Self {
             path: path.into(),
             memory: Arc::new(RwLock::new(memory_log)),
             disk: Arc::new(Mutex::new(log_file)),
             copying: Arc::default(),
             disk_space,
-            agreed: agreed_version,
             snapshot: None,
             tip: watch::Sender::default(),
             member: None,
@@ -301,7 +293,6 @@ impl Log {
             self.disk_space.files(),
             &disk::compaction_temp_path(&self.path),
             disk_key,
-            self.agreed.clone(),
             &compacted_records,
         );
         self.lock_log_file().finish_compaction(compacted_file)

@@ -24,15 +24,8 @@ fn disk_space() -> DiskSpace {
     DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock)
 }
 
-/// All managers are of this release.
-fn agreed() -> AgreedSchemaVersion {
-    let agreed = AgreedSchemaVersion::default();
-    agreed.set(1);
-    agreed
-}
-
 fn open(path: &Path) -> Result<Log, RaftError> {
-    Log::open(path, key(), disk_space(), agreed())
+    Log::open(path, key(), disk_space())
 }
 
 /// The offset at which the records end and the preallocated space starts.
@@ -171,7 +164,7 @@ async fn raft_log_corruption_before_last_record_is_rejected() {
     }
     std::fs::write(&path, &intact).unwrap();
     let other = Arc::new(DiskKey::new(&[4; 32]).unwrap());
-    assert!(matches!(Log::open(&path, other, disk_space(), agreed()), Err(RaftError::Corrupt { .. })));
+    assert!(matches!(Log::open(&path, other, disk_space()), Err(RaftError::Corrupt { .. })));
 }
 
 #[tokio::test]
@@ -289,7 +282,7 @@ async fn compacted_raft_log_has_bounded_records_and_can_be_reopened() {
     let records = log.memory.read().unwrap().to_compacted_records(one * 3);
     // Records appended during compaction end up in the copy too.
     log.lock_log_file().begin_compaction().unwrap();
-    let copy = LogFile::create(log.disk_space.files(), &disk::compaction_temp_path(&path), key(), agreed(), &records);
+    let copy = LogFile::create(log.disk_space.files(), &disk::compaction_temp_path(&path), key(), &records);
     log.write_and_publish_record(Record::Append(vec![entry(7)])).await.unwrap();
     log.lock_log_file().finish_compaction(copy).unwrap();
     log.write_and_publish_record(Record::Append(vec![entry(8)])).await.unwrap();
@@ -298,13 +291,7 @@ async fn compacted_raft_log_has_bounded_records_and_can_be_reopened() {
     log.lock_log_file().begin_compaction().unwrap();
     log.close().await;
     log.lock_log_file()
-        .finish_compaction(LogFile::create(
-            log.disk_space.files(),
-            &disk::compaction_temp_path(&path),
-            key(),
-            agreed(),
-            &[],
-        ))
+        .finish_compaction(LogFile::create(log.disk_space.files(), &disk::compaction_temp_path(&path), key(), &[]))
         .unwrap_err();
     assert!(log.write_and_publish_record(Record::Append(vec![entry(9)])).await.is_err());
     assert_eq!(indexes(&open(&path).unwrap()).len(), 9);

@@ -12,13 +12,12 @@ use openraft::{
 use prost::Message;
 use tokio::sync::watch;
 
-use super::codec::AgreedSchemaVersion;
 use super::disk_full::DiskSpace;
 use super::files;
 use super::snapshot::{SnapshotFile, StoredSnapshot};
 use super::{Node, Outcome, RaftError, RaftId, TypeConfig};
-use crate::env::{Chance, SystemRng};
-use crate::proto::StoreTransaction;
+use crate::api::StoreTransaction;
+use crate::env::{Random, SystemRng};
 use crate::store::{ApplyError, View};
 
 type Failure = StorageError<RaftId>;
@@ -31,7 +30,6 @@ pub(super) struct StateMachine {
     membership: StoredMembership<RaftId, Node>,
     file: Arc<SnapshotFile>,
     disk_space: DiskSpace,
-    agreed: AgreedSchemaVersion,
     /// The ID of the Raft member that owns this state machine.
     member: Option<RaftId>,
 }
@@ -41,12 +39,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the snapshot is invalid.
-    pub(super) fn new(
-        file: SnapshotFile,
-        path: &Path,
-        disk_space: DiskSpace,
-        agreed_schema_version: AgreedSchemaVersion,
-    ) -> Result<Self, RaftError> {
+    pub(super) fn new(file: SnapshotFile, path: &Path, disk_space: DiskSpace) -> Result<Self, RaftError> {
         let file = Arc::new(file);
         let mut state_machine = Self {
             views: watch::Sender::new(Arc::default()),
@@ -54,7 +47,6 @@ impl StateMachine {
             membership: StoredMembership::default(),
             file: file.clone(),
             disk_space,
-            agreed: agreed_schema_version,
             member: None,
         };
         if let Some(stored_snapshot) = file.current() {
@@ -99,13 +91,7 @@ impl StateMachine {
     fn restore_from_snapshot(&mut self, meta: &SnapshotMeta<RaftId, Node>, view: View) {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.update_agreed_schema_version(&view);
         self.views.send_replace(Arc::new(view));
-    }
-
-    fn update_agreed_schema_version(&self, view: &View) {
-        // Without a cluster object, the schema version that all managers support is unknown, so assume 0, however new this release is.
-        self.agreed.set(view.cluster().map_or(0, |cluster| cluster.level));
     }
 
     /// Updates the newest view in place, copying only the parts that readers still hold.
@@ -117,7 +103,6 @@ impl StateMachine {
         let mut apply_result = Err(UnknownFieldsError);
         self.views.send_if_modified(|view| {
             apply_result = apply_transaction(Arc::make_mut(view), log_index, transaction);
-            self.update_agreed_schema_version(view);
             apply_result.is_ok()
         });
         apply_result
@@ -313,8 +298,8 @@ mod tests {
     use openraft::testing::{StoreBuilder, Suite};
 
     use super::*;
+    use crate::api::{StoreAction, store_action};
     use crate::env::AgentEnv;
-    use crate::proto::{StoreAction, store_action};
     use crate::raft::log::Log;
     use crate::raft::types::Transaction;
     use crate::raft::{DiskKey, SystemFiles};
@@ -327,16 +312,10 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let key = Arc::new(DiskKey::new(&DiskKey::generate()).unwrap());
             let disk_space = DiskSpace::new(Arc::new(SystemFiles::default()), AgentEnv::system().clock);
-            let log = Log::open(
-                &directory.path().join("log"),
-                key.clone(),
-                disk_space.clone(),
-                AgreedSchemaVersion::default(),
-            )
-            .unwrap();
+            let log = Log::open(&directory.path().join("log"), key.clone(), disk_space.clone()).unwrap();
             let path = directory.path().join("snapshot");
             let snapshot = SnapshotFile::open(disk_space.files(), &path, key).unwrap();
-            let state_machine = StateMachine::new(snapshot, &path, disk_space, AgreedSchemaVersion::default()).unwrap();
+            let state_machine = StateMachine::new(snapshot, &path, disk_space).unwrap();
             Ok((directory, log, state_machine))
         }
     }

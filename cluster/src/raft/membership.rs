@@ -15,13 +15,14 @@ use super::types::{Node, RaftId, TypeConfig};
 use crate::api::ca_client::CaClient;
 use crate::api::raft_membership_client::RaftMembershipClient;
 use crate::api::raft_membership_server::RaftMembership;
-use crate::model::{self, ManagerStatus, NodeRole};
-use crate::proto::{
+use crate::api::{
     GetRootCaRequest, JoinRaftRequest, JoinRaftResponse, LeaveRaftRequest, LeaveRaftResponse, PositionRequest,
     PositionResponse, RaftMember, ReachRequest, ReachResponse, StoreAction, TakeOverRequest, TakeOverResponse,
 };
-use crate::store::{LEVEL, ProposeError, Store, update};
+use crate::model::{self, ManagerStatus, NodeRole};
+use crate::store::{ProposeError, Store, update};
 use crate::transport::Caller;
+use crate::version::{self, LEVEL};
 
 /// How many removed Raft IDs are remembered.
 const REMOVED_MAX: usize = 1000;
@@ -43,6 +44,9 @@ pub(crate) enum MembershipError {
         /// Why the connection failed.
         reason: String,
     },
+    /// The manager runs a release that this one does not work with.
+    #[error("{}", version::refusal("this node runs"))]
+    TooOld,
     /// The manager's release does not support the swarm's state schema.
     #[error(
         "the swarm's state has parts that the release of skep on this node does not know: upgrade it and try again"
@@ -103,6 +107,9 @@ impl RaftNode {
         schema_version: u32,
     ) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
+        if version::is_too_old(schema_version) {
+            return Err(MembershipError::TooOld);
+        }
         if schema_version < self.level() {
             return Err(MembershipError::Outdated);
         }
@@ -371,8 +378,6 @@ impl RaftNode {
             Ok(response) => Ok(response.into_inner().newest.is_some()),
             // The peer has state in which this leader is not a manager.
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
-            // An earlier release does not implement this call.
-            Err(status) if status.code() == Code::Unimplemented => Ok(false),
             Err(status) => Err(unreachable_error(crate::transport::describe_status(&status))),
         }
     }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::codec::Codec;
+use super::codec;
 use super::election::PreVote;
 use super::log::LogProgress;
 use super::types::{Node, RaftId, TypeConfig};
@@ -28,6 +28,7 @@ use crate::api::raft_client::RaftClient;
 use crate::env::Clock;
 use crate::timing::Timing;
 use crate::transport::{ConnectionKind, Peers};
+use crate::version;
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -261,6 +262,11 @@ impl PeerClient {
         };
         let response = self.liveness.clock.timeout(request_timeout, rpc_future).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        // A manager that is too old counts towards no majority.
+        let response = response.and_then(|response| match version::is_too_old(response.get_ref().level) {
+            true => Err(version::refusal("it runs").into()),
+            false => Ok(response),
+        });
         match &response {
             Ok(response) => self.liveness.record_response(self.target, &self.addr, response.get_ref()),
             Err(status) => self.liveness.record_no_response(self.target, &self.addr, status),
@@ -299,9 +305,7 @@ impl PeerClient {
     }
 
     fn encode_request(&self, rpc: &impl Serialize) -> Result<Vec<u8>, NetworkError> {
-        Codec::for_schema_version(self.liveness.supported_schema_version(self.target))
-            .encode(rpc)
-            .map_err(|error| NetworkError::new(&error))
+        codec::encode(rpc).map_err(|error| NetworkError::new(&error))
     }
 
     #[allow(clippy::result_large_err, reason = "it is openraft's")]
@@ -399,11 +403,9 @@ impl Connection {
 
     /// Asks whether the member would vote for this node.
     pub(super) async fn request_pre_vote(&self, request: PreVote, limit: Duration) -> PreVoteResponse {
-        let Ok(payload) = serde_json::to_vec(&request) else { return PreVoteResponse::Silent };
+        let Ok(payload) = codec::encode(&request) else { return PreVoteResponse::Silent };
         match self.line.send_raw_request(Method::PreVote, payload, limit).await {
             Ok(response) => serde_json::from_slice(&response).unwrap_or(PreVoteResponse::No),
-            // A release without pre-vote support counts as a yes.
-            Err(status) if status.code() == Code::Unimplemented => PreVoteResponse::Yes,
             Err(status) if status.code() == Code::Unavailable => PreVoteResponse::Gone,
             Err(_) => PreVoteResponse::Silent,
         }

@@ -15,7 +15,6 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::codec::AgreedSchemaVersion;
 use super::disk_full;
 use super::disk_full::DiskSpace;
 use super::election::{Elections, LeaderContact};
@@ -26,8 +25,8 @@ use super::network::{Network, PeerLiveness};
 use super::snapshot::SnapshotFile;
 use super::types::{Node, RaftId, Transaction, TypeConfig};
 use super::{DiskKey, RaftError, RaftService};
+use crate::api::{PositionResponse, StoreAction, StoreTransaction};
 use crate::env::{AgentEnv, Clock, Elapsed};
-use crate::proto::{PositionResponse, StoreAction, StoreTransaction};
 use crate::store::{ProposeError, Store, View, downgrade_for_managers, schema_level};
 use crate::timing::Timing;
 use crate::transport::Peers;
@@ -142,14 +141,12 @@ impl RaftNode {
         let id = load_or_create_member_id(files.as_ref(), &raft_dir.join("id"), has_log, &settings.env)?;
         let clock = settings.env.clock.clone();
         let disk_space = DiskSpace::new(files.clone(), clock.clone());
-        let agreed_version = AgreedSchemaVersion::default();
-        let log = Log::open(&log, settings.key.clone(), disk_space.clone(), agreed_version.clone())?;
+        let log = Log::open(&log, settings.key.clone(), disk_space.clone())?;
         let is_log_empty = log.was_never_written();
         let path = raft_dir.join("snapshot");
         let snapshot = SnapshotFile::open(files, &path, settings.key.clone())?;
         let log = log.with_snapshot(&snapshot).with_member_id(id);
-        let mut state_machine =
-            StateMachine::new(snapshot, &path, disk_space.clone(), agreed_version)?.with_member_id(id);
+        let mut state_machine = StateMachine::new(snapshot, &path, disk_space.clone())?.with_member_id(id);
         force_reelection(id, log.clone(), &mut state_machine).await?;
         let (view_receiver, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
         let liveness = PeerLiveness::new(clock.clone(), settings.timing);
@@ -590,7 +587,7 @@ fn load_or_create_member_id(
             member_id.ok_or_else(|| RaftError::Corrupt { path: path.to_owned(), offset: 0 })
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !has_log => {
-            let member_id = env.chance.number().max(1);
+            let member_id = env.random.number().max(1);
             files.replace(path, member_id.to_string().as_bytes())?;
             Ok(member_id)
         }

@@ -23,8 +23,9 @@ use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
 use crate::raft::{MembershipService, SystemFiles, codec};
 use crate::sim::managers::{Disk, DiskFault};
-use crate::store::{LEVEL, create};
+use crate::store::create;
 use crate::transport::{Caller, Credentials, Peer, Tls};
+use crate::version::LEVEL;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -274,7 +275,7 @@ async fn late_raft_member_catches_up_by_snapshot_and_becomes_leader() {
 #[test]
 fn raft_snapshot_chunk_fits_request_timeout_on_megabit_link() {
     let part = vec![u8::MAX; usize::try_from(SNAPSHOT_CHUNK_BYTES).unwrap()];
-    let bits = 8 * codec::Codec::Json.encode(&part).unwrap().len() as u64;
+    let bits = 8 * codec::encode(&part).unwrap().len() as u64;
     assert!(Duration::from_micros(bits) < Timing::default().request_timeout() / 2);
 }
 
@@ -517,13 +518,15 @@ async fn schema_level_is_raised_and_outdated_raft_member_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second, third] = three(&directory).await;
     first.node.propose(vec![create(Cluster { id: "c".into(), ..Cluster::default() })]).await.unwrap();
-    assert_eq!(first.node.level(), 0);
+    assert_eq!(first.node.level(), LEVEL - 1);
     let old = Node { node_id: "d".into(), addr: first.node.settings.addr.clone() };
     let stop = CancellationToken::new();
     tokio::time::timeout(skep_test_support::slow(LIMIT), first.node.run_schema_version_upgrade(&stop)).await.unwrap();
     assert_eq!(first.node.level(), LEVEL);
-    let refused = first.node.add_member_with_schema_version(5, old, LEVEL - 1).await.unwrap_err();
+    let refused = first.node.add_member_with_schema_version(5, old.clone(), LEVEL - 1).await.unwrap_err();
     assert!(matches!(refused, MembershipError::Outdated), "{refused}");
+    let refused = first.node.add_member_with_schema_version(5, old, LEVEL - 2).await.unwrap_err();
+    assert!(refused.to_string().contains("too old"), "{refused}");
     for member in [first, second, third] {
         member.stop().await;
     }

@@ -222,7 +222,7 @@ mod tests {
     fn raft_leader_with_blocked_port_picks_only_successors_connected_to_a_majority() {
         assert_eq!(successors(&["123", "23", "23"]), [2, 3]);
         assert!(successors(&["123", "23", "123"]).is_empty(), "one can call it");
-        assert!(successors(&["123", "23"]).is_empty(), "one is gone, or of an earlier release");
+        assert!(successors(&["123", "23"]).is_empty(), "one is gone");
         assert!(successors(&["1", "23", "23"]).is_empty(), "it is busy");
         assert!(successors(&["1", "2", "3"]).is_empty(), "all ports are closed");
         assert!(successors(&["13", "23", "3"]).is_empty(), "two are");

@@ -7,7 +7,6 @@ use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 
 use super::codec;
-use super::codec::Codec;
 use super::encryption::ENCRYPTION_OVERHEAD;
 use super::{DiskKey, RaftId, TypeConfig};
 
@@ -40,13 +39,8 @@ pub(super) enum Record {
 ///
 /// # Errors
 /// If the record is too long to be read back.
-pub(super) fn encode_record(
-    log_record: &Record,
-    record_number: u64,
-    key: &DiskKey,
-    codec: Codec,
-) -> Result<Vec<u8>, std::io::Error> {
-    let plaintext = codec.encode(log_record)?;
+pub(super) fn encode_record(log_record: &Record, record_number: u64, key: &DiskKey) -> Result<Vec<u8>, std::io::Error> {
+    let plaintext = codec::encode(log_record)?;
     let ciphertext = key.encrypt(&record_number.to_le_bytes(), plaintext).map_err(std::io::Error::other)?;
     let length = checked_record_length(ciphertext.len())?;
     let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + ciphertext.len());
@@ -166,8 +160,7 @@ mod tests {
     fn raft_record_with_any_missing_sectors_is_detected_as_torn() {
         let key = DiskKey::new(&[3; 32]).unwrap();
         let payload = openraft::EntryPayload::Normal(crate::raft::types::Transaction(vec![7; 1_200].into()));
-        let record =
-            encode_record(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key, Codec::Packed);
+        let record = encode_record(&Record::Append(vec![Entry { log_id: LogId::default(), payload }]), 5, &key);
         let record = record.unwrap();
         for at in 0..SECTOR {
             let sectors = (at + record.len()).div_ceil(SECTOR);
@@ -184,11 +177,9 @@ mod tests {
     #[test]
     fn raft_records_are_at_least_minimum_record_size() {
         let key = DiskKey::new(&[3; 32]).unwrap();
-        assert_eq!(encode_record(&Record::Append(Vec::new()), 0, &key, Codec::Packed).unwrap().len(), RECORD_BYTES_MIN);
+        assert_eq!(encode_record(&Record::Append(Vec::new()), 0, &key).unwrap().len(), RECORD_BYTES_MIN);
         for record in [Record::Append(Vec::new()), Record::Truncate(0), Record::Vote(Vote::default())] {
-            for form in [Codec::Json, Codec::Packed] {
-                assert!(encode_record(&record, 0, &key, form).unwrap().len() >= RECORD_BYTES_MIN);
-            }
+            assert!(encode_record(&record, 0, &key).unwrap().len() >= RECORD_BYTES_MIN);
         }
     }
 }

@@ -11,8 +11,8 @@ use super::network::{MESSAGE_BYTES_MAX, PreVoteResponse};
 use super::types::{RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_server::{Raft, RaftServer};
-use crate::store::LEVEL;
 use crate::transport::Caller;
+use crate::version::LEVEL;
 
 /// The `Raft` gRPC service. Callers have already been authorized as managers.
 pub(crate) struct RaftService {

@@ -2,10 +2,8 @@
 
 use std::io::Cursor;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::store::ApplyError;
 
@@ -30,20 +28,17 @@ pub(crate) struct Transaction(pub Bytes);
 
 impl Serialize for Transaction {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => serializer.serialize_str(&STANDARD.encode(&self.0)),
-            false => serializer.serialize_bytes(&self.0),
-        }
+        serializer.serialize_bytes(&self.0)
     }
 }
 
 impl<'de> Deserialize<'de> for Transaction {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if !deserializer.is_human_readable() {
-            return Ok(Self(serde_bytes::ByteBuf::deserialize(deserializer)?.into_vec().into()));
-        }
-        let text = <std::borrow::Cow<'de, str>>::deserialize(deserializer)?;
-        STANDARD.decode(text.as_bytes()).map(|bytes| Self(bytes.into())).map_err(de::Error::custom)
+        let bytes = match deserializer.is_human_readable() {
+            true => crate::migrate::raft_json_transaction(deserializer)?,
+            false => serde_bytes::ByteBuf::deserialize(deserializer)?.into_vec(),
+        };
+        Ok(Self(bytes.into()))
     }
 }
 

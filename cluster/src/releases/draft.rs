@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::api::store_action::Action;
+use crate::api::{Meta, Object, StoreAction, object};
 use crate::model::Service;
-use crate::proto::store_action::Action;
-use crate::proto::{Meta, Object, StoreAction, object};
 use crate::store::{ObjectId, View, create, update};
 
 /// Once the pending store transaction reaches this size in bytes, the remaining deploy steps are deferred to the next transaction. This is

@@ -10,9 +10,9 @@ use skep_routes::{Resolved, route_name};
 
 use super::Validator;
 use super::pass::Pass;
+use crate::api::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
 use crate::error::Error;
 use crate::model::{NetworkAttachmentSpec, Service, ServiceSpec, UpdateState};
-use crate::proto::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
 use crate::store::releases::STANDBY_PREFIX;
 use crate::store::{View, remove_record};
 
@@ -183,7 +183,7 @@ impl Pass<'_> {
         // should undo the whole update rather than just this change.
         service.previous_spec.clone_from(&current_service.previous_spec);
         service.previous_spec_version = current_service.previous_spec_version;
-        self.draft.apply(self.view().admit_spec(&service));
+        self.draft.apply([self.view().admit_spec(&service)]);
         self.put_service(service_index, service);
         if self.entry(service_index).stage() == ReleaseStage::Done {
             self.set_stage(service_index, ReleaseStage::Applied, String::new());

@@ -8,9 +8,9 @@ use prost::Message;
 use skep_common::ErrorKind;
 
 use super::{Draft, live_service};
+use crate::api::{Release, ReleaseData, ReleaseFailure, ReleaseStage, ReleaseState, StoreAction};
 use crate::error::Error;
 use crate::model::Annotations;
-use crate::proto::{Release, ReleaseData, ReleaseFailure, ReleaseStage, ReleaseState, StoreAction};
 use crate::store::releases::{STACK_LABEL, is_active, release_key};
 use crate::store::{View, remove_record};
 

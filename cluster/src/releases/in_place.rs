@@ -9,7 +9,7 @@ use super::{Draft, ServiceChange, live_service, specs};
 use crate::api::{ReleaseAction, ReleaseBlob, ReleaseFailure, ReleaseFailureKind};
 use crate::error::Error;
 use crate::model::{Blob, ContainerHealth, Service, ServiceSpec, Task, blob_references};
-use crate::store::{DETAILS_SINCE, View, update};
+use crate::store::{View, update};
 
 const HEALTH_INTERVAL_DEFAULT_NS: i64 = 30 * SECOND_NS;
 const HEALTH_RETRIES_DEFAULT: u32 = 3;
@@ -23,13 +23,11 @@ pub(super) fn followed_blobs<'a>(view: &'a View, spec: &'a ServiceSpec) -> impl 
 }
 
 /// When a task's node confirmed the current version of a secret or config that changes in place; `None` while it has another.
-pub(super) fn received_at_ns(view: &View, task: &Task, blob: &Blob) -> Option<i64> {
+pub(super) fn received_at_ns(task: &Task, blob: &Blob) -> Option<i64> {
     let details = &task.status.details;
-    let confirms =
-        view.node_of(task).and_then(|node| node.description.as_ref()).is_some_and(|it| it.level >= DETAILS_SINCE);
-    match details.blob_versions.get(blob.id.as_str()).filter(|_| confirms) {
+    match details.blob_versions.get(blob.id.as_str()) {
         Some(version) => (*version == blob.version).then_some(details.blob_versions_at_ns.max(blob.meta.updated_at_ns)),
-        // Older releases confirm nothing.
+        // The node has reported no versions for this task.
         None => Some(blob.meta.updated_at_ns),
     }
 }
@@ -110,7 +108,7 @@ impl Pass<'_> {
         blobs.find_map(|blob| {
             let changed_ns = blob.meta.updated_at_ns;
             let task = self.view().tasks_of_service(&service.id).find(|task| {
-                let received_ns = received_at_ns(self.view(), task, blob).unwrap_or(changed_ns);
+                let received_ns = received_at_ns(task, blob).unwrap_or(changed_ns);
                 super::verdict::exited_by_itself(task)
                     && (1..=changed_ns.saturating_sub(monitor_ns)).contains(&task.status.running_at_ns)
                     && (changed_ns..=received_ns.saturating_add(watch_period_ns(service, task)))

@@ -31,9 +31,9 @@ pub(crate) use self::monitor::Monitor;
 pub(crate) use self::needs::{check_not_needed, pending_specs};
 pub(crate) use self::pass::advance;
 pub(crate) use self::start::{ServiceChange, Start, step_error};
+use crate::api::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};
 use crate::error::Error;
 use crate::model::{Service, ServiceSpec};
-use crate::proto::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};
 use crate::routes::protection::Cause;
 use crate::store::{AdmissionState, View};
 

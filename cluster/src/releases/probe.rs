@@ -8,22 +8,17 @@ use futures::{StreamExt, stream};
 use itertools::Itertools;
 
 use super::verdict;
+use crate::api::RefusedPort;
 use crate::api::tunnel_part::Part;
 use crate::api::{
     CheckServicesRequest, CheckServicesResponse, ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome,
 };
 use crate::env::Clock;
 use crate::logs::LogBroker;
-use crate::model::{
-    LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd, views,
-};
-use crate::proto::RefusedPort;
+use crate::model::{LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd};
 use crate::routes::serving_port;
-use crate::store::{DETAILS_SINCE, View};
+use crate::store::View;
 
-/// The schema level from which a node's probe result is conclusive. Earlier nodes try only the loopback address, so a refused connection
-/// there proves nothing.
-const PROXY_ADDRESS_SINCE: u32 = 3;
 /// The time for one probe of all tasks at one port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// A refused connection is final only after this many more probes, because a server may close its port while it reloads.
@@ -118,7 +113,6 @@ pub(crate) async fn probe_routes(
     let port_probes: Vec<_> = routes.iter().map(|route| prober.probe_port(route.port)).collect();
     let probe_results = join_all(port_probes).await;
     let detail = check.detail.get_or_insert_default();
-    // Before 0.3.0, `route ls` splits this text at "; ", and matches each part to a route by " port N ".
     detail.cause =
         probe_results.iter().zip(routes).filter_map(|(result, route)| describe_outcome(result, route)).join("; ");
     if probe_results.iter().any(|result| *result >= ProbeOutcome::LoopbackOnly) {
@@ -234,29 +228,19 @@ impl Prober<'_> {
             Ok(mut replies) => replies.next().await.and_then(|message| message.ok()?.part),
             Err(error) => return ProbeOutcome::Unknown(error.to_string()),
         };
-        let schema_level = self.view.node_of(task).and_then(|node| node.description.as_ref()).map_or(0, |it| it.level);
-        interpret_reply(first_reply, self.view.node_name(&task.node_id), schema_level)
+        interpret_reply(first_reply, self.view.node_name(&task.node_id))
     }
 }
 
-/// Converts a node's first reply to a request to connect to a task's port into a `ProbeOutcome`. A refused connection is inconclusive if
-/// `schema_level` shows an older node, which tries only the loopback address.
-fn interpret_reply(first_reply: Option<Part>, node: &str, schema_level: u32) -> ProbeOutcome {
+/// Converts a node's first reply to a request to connect to a task's port into a `ProbeOutcome`.
+fn interpret_reply(first_reply: Option<Part>, node: &str) -> ProbeOutcome {
     match first_reply {
         Some(Part::Opened(tunnel_opened)) if tunnel_opened.warnings.iter().any(|it| it == LOOPBACK_ONLY) => {
             ProbeOutcome::LoopbackOnly
         }
         Some(Part::Opened(_)) => ProbeOutcome::Accepted,
         Some(Part::Failed(failure)) if failure.exit_code == PORT_REFUSED => ProbeOutcome::Refused,
-        Some(Part::Failed(failure))
-            if schema_level >= DETAILS_SINCE || !views::is_connection_refused(&failure.message) =>
-        {
-            ProbeOutcome::Unknown(failure.message)
-        }
-        Some(Part::Failed(_)) if schema_level >= PROXY_ADDRESS_SINCE => ProbeOutcome::Refused,
-        Some(Part::Failed(_)) => ProbeOutcome::Unknown(format!(
-            "it is closed on the loopback address, and node {node} is too old to try others"
-        )),
+        Some(Part::Failed(failure)) => ProbeOutcome::Unknown(failure.message),
         _ => ProbeOutcome::Unknown(format!("the connection to node {node} was lost")),
     }
 }
@@ -267,16 +251,11 @@ mod tests {
     use crate::api::TunnelFailed;
 
     #[test]
-    fn port_probe_is_inconclusive_unless_current_version_node_reports_econnrefused() {
-        let failure = |errno| {
-            let message = format!("cannot connect: {}", std::io::Error::from_raw_os_error(errno));
-            Some(Part::Failed(TunnelFailed { message, exit_code: 1 }))
-        };
-        assert_eq!(interpret_reply(failure(111), "a", 3), ProbeOutcome::Refused);
-        let typed = TunnelFailed { message: "reworded".into(), exit_code: PORT_REFUSED };
-        assert_eq!(interpret_reply(Some(Part::Failed(typed)), "a", DETAILS_SINCE), ProbeOutcome::Refused);
-        for (reply, level) in [(failure(111), 2), (failure(111), DETAILS_SINCE), (failure(110), 3), (None, 3)] {
-            assert!(matches!(interpret_reply(reply, "a", level), ProbeOutcome::Unknown(_)));
+    fn port_probe_is_inconclusive_unless_the_node_reports_a_refusal() {
+        let failure = |exit_code| Some(Part::Failed(TunnelFailed { message: "Connection refused".into(), exit_code }));
+        assert_eq!(interpret_reply(failure(PORT_REFUSED), "a"), ProbeOutcome::Refused);
+        for reply in [failure(1), None] {
+            assert!(matches!(interpret_reply(reply, "a"), ProbeOutcome::Unknown(_)));
         }
     }
 }

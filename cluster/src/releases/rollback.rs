@@ -68,7 +68,7 @@ impl Pass<'_> {
 
     fn mark_reverting(&mut self, name: &str, current_service: Option<&Service>, blocking_reason: Option<&str>) {
         let index = self.positions.get(name).copied().unwrap_or_else(|| {
-            // A leader of an earlier release of skep has also saved the services that only a failed predecessor had changed.
+            // A stored release may also have saved the services that only a failed predecessor had changed.
             self.release.services.push(ReleaseService { name: name.to_owned(), ..ReleaseService::default() });
             self.release.services.len() - 1
         });
@@ -246,7 +246,7 @@ impl Pass<'_> {
         };
         self.release.services[service_index].service_id = service.id.to_string();
         self.service_ids.insert(service.id.to_string());
-        self.draft.apply(self.view().skip_job_run(&mut service, self.draft.now_ns()));
+        self.draft.apply([self.view().skip_job_run(&mut service, self.draft.now_ns())]);
         self.put_service(service_index, service);
         Ok(())
     }

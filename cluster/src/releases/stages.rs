@@ -259,7 +259,7 @@ impl Pass<'_> {
             true => self.view().skip_job_run(&mut service, self.draft.now_ns()),
             false => self.view().admit_spec(&service),
         };
-        self.draft.apply(admission_action);
+        self.draft.apply([admission_action]);
         self.start_standby(index);
         self.put_service(index, service);
         Ok(())

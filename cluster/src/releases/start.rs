@@ -120,7 +120,7 @@ impl Start<'_> {
     fn admit_idle_services(&self, draft_transaction: &mut Draft) {
         for service in self.changes.iter().filter_map(|change| live_service(self.before, &change.id)) {
             if self.before.admission(&service) == AdmissionState::Never && !super::is_held(self.before, &service) {
-                draft_transaction.apply(draft_transaction.view().admit_spec(&service));
+                draft_transaction.apply([draft_transaction.view().admit_spec(&service)]);
             }
         }
     }

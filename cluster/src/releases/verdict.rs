@@ -323,7 +323,7 @@ impl<'a> Judge<'a> {
             && updated_in_place(service, task, self.view.node_of(task)).is_none()
     }
 
-    /// Whether a running task's node has neither confirmed nor refused its limits. Older releases confirm nothing.
+    /// Whether a running task's node has neither confirmed nor refused its limits.
     fn awaits_limits(&self, task: &Task) -> bool {
         has_other_limits(task)
             && task.error_reason() != Some(TaskReason::SettingsNotUpdated)
@@ -332,7 +332,7 @@ impl<'a> Judge<'a> {
 
     /// Whether a running task has the current content of a secret or config, and has been watched since it got that in place.
     fn has_withstood(&mut self, task: &Task, blob: &Blob) -> bool {
-        match received_at_ns(self.view, task, blob) {
+        match received_at_ns(task, blob) {
             // A release names such a task as an exception.
             None => self.view.node_of(task).is_none_or(Node::is_down),
             Some(_) if blob.meta.updated_at_ns <= task.status.running_at_ns => true,
@@ -355,7 +355,7 @@ impl<'a> Judge<'a> {
         }
         let mut blobs = followed_blobs(self.view, &self.service.spec).filter(|_| task.is_running_as_desired());
         let unconfirmed = blobs
-            .find(|blob| received_at_ns(self.view, task, blob).is_none())
+            .find(|blob| received_at_ns(task, blob).is_none())
             .map(|blob| (format!("{} {}", blob.kind, blob.name()), blob.meta.updated_at_ns))
             .or_else(|| self.awaits_limits(task).then(|| ("limits".to_owned(), self.service.meta.updated_at_ns)));
         if let Some((change, since_ns)) = unconfirmed {
@@ -439,7 +439,7 @@ pub(super) fn describe_other_versions(view: &View, service: &Service, since_ns: 
     let is_outdated = |task: &Task| {
         view.is_task_outdated(service, task)
             || has_other_limits(task)
-            || followed_blobs(view, &service.spec).any(|blob| received_at_ns(view, task, blob).is_none())
+            || followed_blobs(view, &service.spec).any(|blob| received_at_ns(task, blob).is_none())
             || has_new_content && view.node_of(task).is_some_and(|node| node.is_down())
     };
     let tasks = view.tasks_of_service(&service.id).filter(|it| it.state() == TaskState::Running && is_outdated(it));

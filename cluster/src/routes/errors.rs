@@ -27,21 +27,19 @@ pub(crate) fn count_backends(view: &View, target: &Target) -> Result<u32, String
     if let Some(reason) = service.spec.unroutable_reason() {
         return Err(format!("service {name}: {reason}"));
     }
-    let (mut running_count, mut route_capable_count, mut serving_count) = (0, 0, 0);
+    let (mut running_count, mut serving_count) = (0, 0);
     for task in view.tasks_of_service(&service.id).filter(|task| task.is_running_as_desired() && !task.status.draining)
     {
-        let Some(node) = view.node_of(task).filter(|node| !node.is_down()) else { continue };
-        running_count += 1;
-        if node.supports_routes() {
-            route_capable_count += 1;
-            serving_count += u32::from(serving_port(service, task, port).is_some());
+        if view.node_of(task).is_none_or(|node| node.is_down()) {
+            continue;
         }
+        running_count += 1;
+        serving_count += u32::from(serving_port(service, task, port).is_some());
     }
-    match (running_count, route_capable_count, serving_count) {
-        (_, _, 1..) => Ok(serving_count),
+    match (running_count, serving_count) {
+        (_, 1..) => Ok(serving_count),
         _ if !view.has_ingress_network() => Err(NO_INGRESS_NETWORK.to_owned()),
-        (0, ..) => Err(format!("no running task: see `skep service ps {name}`")),
-        (_, 0, _) => Err(format!("the tasks of {name} run on nodes with an older release of skep: upgrade those")),
+        (0, _) => Err(format!("no running task: see `skep service ps {name}`")),
         // The service's tasks join the ingress network when the proxy is turned on.
         _ if view.enabled_proxy().is_none() && service.route_ports().is_empty() => Ok(0),
         _ => Err(format!("no task has been updated for this route yet: see `skep service ps {name}`")),

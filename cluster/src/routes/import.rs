@@ -61,5 +61,5 @@ fn resolve(view: &View, config: &TraefikConfig) -> Resolved {
     let declarations = services
         .map(|service| parse_declaration(&service.id, &service.spec, route_context.traefik.as_deref()))
         .collect_vec();
-    skep_routes::resolve_with(&declarations.iter().collect_vec(), &route_context)
+    skep_routes::resolve(&declarations.iter().collect_vec(), &route_context, &Default::default()).0
 }

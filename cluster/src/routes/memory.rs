@@ -1,13 +1,13 @@
 //! Stores what the route table keeps from earlier ones.
 //!
-//! Each service's part is uncompressed JSON in a `ReleaseData` record, which the managers of the previous release can replicate too.
+//! Each service's part is uncompressed JSON in a `ReleaseData` record.
 
 use std::collections::BTreeMap;
 
 use skep_routes::Memory;
 
-use crate::proto::{ReleaseData, StoreAction};
-use crate::store::{RECORDS_SINCE, View, remove_record, schema_level};
+use crate::api::{ReleaseData, StoreAction};
+use crate::store::{View, remove_record};
 
 const PREFIX: &str = "/routes/";
 
@@ -28,7 +28,7 @@ impl View {
         let removed = stored.keys().filter(|id| memories.get(*id).is_none_or(|memory| *memory == empty));
         let changed = memories.iter().filter(|(id, memory)| **memory != empty && stored.get(*id) != Some(memory));
         let put = |(id, memory): (&String, &Memory)| {
-            let compressed = serde_json::to_vec(memory).ok().filter(|_| schema_level(self) >= RECORDS_SINCE)?;
+            let compressed = serde_json::to_vec(memory).ok()?;
             Some(self.put_record(&format!("{PREFIX}{id}"), ReleaseData { compressed }))
         };
         removed

@@ -146,7 +146,7 @@ pub(crate) fn parse_declaration(id: &str, spec: &ServiceSpec, traefik: Option<&T
         routes: &spec.routes,
         published_targets: published_tcp_ports.filter_map(|port| port.target_port.try_into().ok()).unique().collect(),
     };
-    Declaration::parse_with(&input, traefik)
+    Declaration::parse(&input, traefik)
 }
 
 /// The ports of a service that proxies connect to; none if its tasks cannot be a target.

@@ -11,10 +11,10 @@ use skep_routes::{Bindings, Hold, Memory, Middleware, Protection, Resolved, Rout
 
 use super::RouteResolver;
 use super::memory::Memories;
+use crate::api::store_action::Action;
+use crate::api::{Object, StoreAction, object, record};
 use crate::error::Error;
 use crate::model::{Phase, Service, ServiceSpec, Task, TaskState, proxy_node_filter};
-use crate::proto::store_action::Action;
-use crate::proto::{Object, StoreAction, object, record};
 use crate::store::View;
 use crate::store::releases::{STACK_LABEL, is_active};
 

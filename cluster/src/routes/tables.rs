@@ -40,8 +40,7 @@ impl RecentTables {
         let known = tables.iter().position(|(known, _)| *known == inputs).and_then(|index| tables.remove(index));
         let (inputs, outputs) = known.unwrap_or_else(|| {
             let declarations = Vec::from_iter(inputs.declarations.iter().map(AsRef::as_ref));
-            let (resolved, bindings) =
-                skep_routes::resolve_remembering(&declarations, &inputs.context, &inputs.memories);
+            let (resolved, bindings) = skep_routes::resolve(&declarations, &inputs.context, &inputs.memories);
             (inputs, (Arc::new(resolved), Arc::new(bindings)))
         });
         tables.push_front((inputs, outputs.clone()));

@@ -4,7 +4,7 @@ use super::neighbours::{AffinityConstraint, AffinityRules};
 use super::nodes::NodeInfo;
 use crate::model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
 use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
-use crate::store::unsupported_field_per_level;
+use crate::store::field_unknown_to_previous_agents;
 
 /// The reasons to reject a node, in the order in which they are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ pub(super) struct Filter {
     pub platforms: Vec<Platform>,
     /// Indexed by a node agent's feature level: the name of a task spec field that agents of that level do not support. Agents of
     /// later levels can run the task.
-    pub left_out: Vec<String>,
+    pub left_out: Option<String>,
     pub host_ports: Vec<(PortProtocol, u32)>,
     pub max_replicas: usize,
 }
@@ -67,7 +67,7 @@ impl Filter {
             constraints,
             devices: devices.map(|device| device.source.clone()).collect(),
             platforms: placement.platforms.clone(),
-            left_out: unsupported_field_per_level(&task.spec),
+            left_out: field_unknown_to_previous_agents(&task.spec),
             host_ports: task.host_ports().collect(),
             max_replicas: usize::try_from(placement.max_replicas_per_node).unwrap_or(usize::MAX),
         }
@@ -116,8 +116,8 @@ impl Filter {
 
     /// The first feature of the task that the node's agent does not support.
     pub(super) fn unsupported_feature(&self, info: &NodeInfo) -> Option<&str> {
-        let feature_level = usize::try_from(info.node.description.as_ref()?.level).ok()?;
-        self.left_out.get(feature_level).map(String::as_str)
+        let level = info.node.description.as_ref()?.level;
+        self.left_out.as_deref().filter(|_| level < crate::version::LEVEL)
     }
 
     fn matches_platform(&self, info: &NodeInfo) -> bool {

@@ -2,7 +2,7 @@
 //! the service.
 //!
 //! All tasks of a service version are placed in one batch, using in-memory counts, so that thousands of tasks cost little more than one. An
-//! unschedulable task records the reason in its status. A running task is moved only on request: see [`rebalance`].
+//! unschedulable task records the reason in its status. A running task is moved only on request: see `rebalance`.
 
 mod filters;
 mod neighbours;
@@ -433,8 +433,8 @@ fn set_pending_reason(task: &Task, reason: TaskReason, text: &str, now_ns: i64, 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::StoreTransaction;
     use crate::model::{Node, NodeState, NodeStatus, TaskStatus};
-    use crate::proto::StoreTransaction;
     use crate::store::create;
 
     /// The node chosen for a task, when the first of three nodes already has another task.

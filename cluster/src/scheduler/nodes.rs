@@ -179,7 +179,7 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::StoreTransaction;
+    use crate::api::StoreTransaction;
     use crate::store::create;
 
     #[test]

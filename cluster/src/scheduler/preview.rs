@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use itertools::Itertools;
 
 use super::Scheduler;
+use crate::api::{CheckVolumesRequest, ObjectKind, StoreAction};
 use crate::data_guard::waits_for_data;
 use crate::inventory::{DataMap, Inventory, Likelihood, find_problems};
 use crate::model::{Mode, Service, ServiceSpec, Task, TaskState};
-use crate::proto::{CheckVolumesRequest, ObjectKind, StoreAction};
 use crate::store::{View, create, remove, update};
 
 /// How many slots of a service are tried.
@@ -123,6 +123,6 @@ fn describe_outcome(data: &DataMap<'_>, task: &Task) -> Option<String> {
     });
     let hosts = unknown_nodes.map(|node| node.hostname()).sorted().take(5).join(", ");
     (!hosts.is_empty()).then(|| {
-        format!("volume {name} starts empty, and may have data on a node that is down, does not answer or runs an older release: {hosts}")
+        format!("volume {name} starts empty, and may have data on a node that is down or does not answer: {hosts}")
     })
 }

@@ -177,11 +177,7 @@ impl<'a> NodeQueue<'a> {
     /// Computes the node's placement score as if `removed_count` of the service's tasks had been removed from it, leaving `task_count`.
     fn score_node(&self, info: &NodeInfo, task_count: usize, removed_count: usize) -> Score {
         let this_service = &self.task.service_id;
-        // Missing route support lowers the node's rank instead of excluding it, because a service can become a route's target without a
-        // change of its spec, and must keep running.
-        let lacks_route_support = !self.task.endpoint.route_ports.is_empty() && !info.node.supports_routes();
-        let is_penalized =
-            lacks_route_support || info.has_repeated_service_failures(this_service, self.task.spec_version);
+        let is_penalized = info.has_repeated_service_failures(this_service, self.task.spec_version);
         let runs_on_node = |service: &ServiceId| {
             if service == this_service { task_count > 0 } else { info.service_task_count(service) > 0 }
         };

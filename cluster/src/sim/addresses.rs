@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::allocator::Allocator;
-use crate::env::Chance;
+use crate::env::Random;
 use crate::model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
 use crate::orchestrator::{Orchestrator, Reaper};
 use crate::reconciler::Reconciler;

@@ -8,9 +8,10 @@ use crate::model::{
     Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, Schedule, Service, ServiceSpec, Task, TaskState,
     UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
-use crate::store::{LEVEL, RECORDS_SINCE, create, update};
+use crate::store::{create, update};
+use crate::version::LEVEL;
 
-const LEVELS: [u32; 2] = [RECORDS_SINCE - 1, LEVEL];
+const LEVELS: [u32; 2] = [LEVEL - 1, LEVEL];
 
 /// A job with one task that is not retried.
 pub(super) fn job(image: &str) -> ServiceSpec {
@@ -250,7 +251,7 @@ fn skipping_a_running_job_stops_its_tasks_and_lets_dependent_services_start() {
         world.add_service("migrate", ServiceSpec { mode, ..replicated(0, "slow") }).unwrap();
         world.ticks(8);
         let mut service = Service::clone(&world.view.services()["migrate"]);
-        let record = world.view.skip_job_run(&mut service, world.now_ns()).unwrap();
+        let record = world.view.skip_job_run(&mut service, world.now_ns());
         world.apply(vec![record, update(service)]);
         world.add_node("node2");
         world.add_service("app", after(replicated(1, "v1"), "migrate", Completed)).unwrap();
@@ -263,8 +264,8 @@ fn skipping_a_running_job_stops_its_tasks_and_lets_dependent_services_start() {
 }
 
 #[test]
-fn replica_held_for_dependency_by_old_version_manager_restarts_with_pre_update_spec() {
-    let world = &mut migrated(RECORDS_SINCE - 1, replicated(1, "v1"));
+fn stored_replica_that_is_held_without_an_admission_record_restarts_with_pre_update_spec() {
+    let world = &mut migrated(LEVEL, replicated(1, "v1"));
     deploy(world, "slow", "v3");
     let mut service = Service::clone(&world.view.services()["app"]);
     image("v2")(service.previous_spec.as_mut().unwrap());
@@ -276,12 +277,18 @@ fn replica_held_for_dependency_by_old_version_manager_restarts_with_pre_update_s
         slot: 1,
         spec: service.spec.task.clone(),
         spec_version: service.spec_version,
-        made_at_version: world.view.version(),
+        created_at_version: world.view.version(),
         desired_state: TaskState::Ready,
         waits_for: "waits for service migrate to complete".into(),
         ..Task::default()
     };
-    world.apply(vec![update(service), update(Task { desired_state: TaskState::Shutdown, ..old }), create(held)]);
+    let no_record = crate::store::remove_record::<crate::api::Admission>(&service.id);
+    world.apply(vec![
+        no_record,
+        update(service),
+        update(Task { desired_state: TaskState::Shutdown, ..old }),
+        create(held),
+    ]);
     assert_runs_only(world, "v1", 1);
 }
 

@@ -17,6 +17,10 @@ use super::*;
 use crate::api;
 use crate::api::alert_control_server::AlertControl;
 use crate::api::control_server::Control;
+use crate::api::{
+    Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest, CreateBlobRequest,
+    NodeHealth, StoreAction,
+};
 use crate::control::ControlService;
 use crate::env::{AgentEnv, Clock, ManualClock};
 use crate::executor::{WebhookRequest, WebhookResponse, WebhookSender};
@@ -24,12 +28,9 @@ use crate::logs::LogBroker;
 use crate::model::{Mode, NodeAvailability, ServiceSpec};
 use crate::node_reports::NodeReports;
 use crate::problems::Monitor;
-use crate::proto::{
-    Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest, CreateBlobRequest,
-    NodeHealth, StoreAction,
-};
-use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View};
+use crate::store::{MemoryStore, ProposeError, Store, View};
 use crate::timing::Timing;
+use crate::version::LEVEL;
 
 const BASE_URL: &str = "http://receiver.test/";
 const DAY: i64 = 86_400 * SECOND;

@@ -7,12 +7,13 @@ use futures::FutureExt;
 
 use super::World;
 use crate::api::{DataFinding, DataIdentity, DataProbeResult, VolumeStepResult};
+use crate::api::{FoundMount, FoundVolume, KeptVolumes};
 use crate::data_guard::{self, LocalData};
 use crate::inventory::collector::Collector;
 use crate::model::{Cluster, Task, TaskCause, TaskReport, TaskState};
-use crate::proto::{FoundMount, FoundVolume, KeptVolumes};
 use crate::store::releases::STACK_LABEL;
-use crate::store::{LEVEL, View, update};
+use crate::store::{View, update};
+use crate::version::LEVEL;
 use crate::volumes::probes::{Probe, ProbePlanner};
 
 #[derive(Debug, Clone, Default)]

@@ -14,14 +14,15 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
 
 use super::managers::VirtualClock;
+use crate::api::dispatcher_server::Dispatcher as Service;
+use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
 use crate::dispatcher::Dispatcher;
 use crate::env::{AgentEnv, Clock, SystemRng};
 use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
-use crate::proto::dispatcher_server::Dispatcher as Service;
-use crate::proto::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
-use crate::store::{LEVEL, MemoryStore, ProposeError, Store, View, create, update};
+use crate::store::{MemoryStore, ProposeError, Store, View, create, update};
 use crate::timing::Timing;
 use crate::transport::Caller;
+use crate::version::LEVEL;
 
 /// A store whose commits are delayed or fail.
 struct Hampered {
@@ -167,7 +168,7 @@ async fn node_takes_no_tasks_while_it_reports_a_disk_or_network_error() {
             ("", ""),
         ] {
             let beat =
-                HeartbeatRequest { session_id: session.clone(), disk_trouble: reported.into(), ..Default::default() };
+                HeartbeatRequest { session_id: session.clone(), unready_reason: reported.into(), ..Default::default() };
             dispatcher.heartbeat(from_node(0, beat)).await.unwrap();
             let view = store.view();
             assert_eq!(view.nodes()["node0"].status.message, expected);
@@ -195,10 +196,9 @@ async fn full_disk_on_the_leader_does_not_end_node_sessions() {
 #[tokio::test(start_paused = true)]
 async fn dispatcher_rejects_heartbeat_after_store_schema_upgrade_until_node_reregisters() {
     with_one_node(async |store, dispatcher| {
-        store.level.store(0, Ordering::Relaxed);
+        store.level.store(LEVEL - 1, Ordering::Relaxed);
         let (session, _stream) = register(dispatcher, 0).await;
         dispatcher.heartbeat(lacking(&session)).await.unwrap();
-        assert!(!store.view().nodes()["node0"].has_network_failure("net"));
         store.level.store(LEVEL, Ordering::Relaxed);
         let refused = dispatcher.heartbeat(lacking(&session)).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);

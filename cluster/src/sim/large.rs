@@ -15,7 +15,7 @@ use crate::api::{CreateNetworkRequest, SplicedAssignments};
 use crate::dispatcher::assignments::SentAssignments;
 use crate::dispatcher::status::TaskStatusQueue;
 use crate::dispatcher::tables::{AffectedNodes, Directory};
-use crate::env::Chance;
+use crate::env::Random;
 use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
 use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_into_transactions};
 

@@ -18,7 +18,10 @@ use tonic::{Code, Request};
 
 use super::{Fate, Machine, on_network, published, replicated, scale};
 use crate::agent::{Agent, AgentConfig, ConnectError, ManagerLink};
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::dispatcher_server::DispatcherServer;
 use crate::api::log_broker_server::LogBrokerServer;
+use crate::api::*;
 use crate::dispatcher::Dispatcher;
 use crate::env::AgentEnv;
 use crate::leader::run_leader;
@@ -27,9 +30,6 @@ use crate::model::{
     Annotations, Cluster, ClusterSpec, LogOptions, Network, NetworkSpec, Node, NodeId, Service, ServiceSpec, Task,
     TaskId, TaskLine,
 };
-use crate::proto::dispatcher_client::DispatcherClient;
-use crate::proto::dispatcher_server::DispatcherServer;
-use crate::proto::*;
 use crate::scheduler::PlacementHints;
 use crate::store::{AllocationLock, MemoryStore, Store, View, create, remove, update};
 use crate::timing::Timing;
@@ -742,7 +742,7 @@ async fn oversized_node_description_and_network_report_are_not_stored() {
     let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
     let session_id = session.message().await.unwrap().unwrap().session_id;
     let report = crate::api::NetworkReport { failures: [("n".to_owned(), much)].into(), ..Default::default() };
-    let beat = crate::proto::HeartbeatRequest { session_id, network_report: Some(report), ..Default::default() };
+    let beat = crate::api::HeartbeatRequest { session_id, network_report: Some(report), ..Default::default() };
     client.heartbeat(beat).await.unwrap();
     assert!(swarm.store.view().nodes()["odd"].network_report.is_none());
 }

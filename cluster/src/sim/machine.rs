@@ -22,7 +22,7 @@ use crate::model::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, LogStream, NodeDescription, Platform, Resources, Task, TaskId,
     TunnelEnd, blob_references,
 };
-use crate::store::LEVEL;
+use crate::version::LEVEL;
 
 /// The simulated behaviour of an image's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -136,23 +136,23 @@ impl Machine {
     }
 
     /// Appends a line to every container's log.
-    pub fn say(&self, text: &str) {
+    pub(crate) fn say(&self, text: &str) {
         lock(&self.0.lines).push(text.into());
         self.0.changes.send_modify(|count| *count += 1);
     }
 
     /// The number of active log readers.
-    pub fn readers(&self) -> usize {
+    pub(crate) fn readers(&self) -> usize {
         Arc::strong_count(&self.0.readers) - 1
     }
 
     /// Sets whether listing the host's task containers fails.
-    pub fn set_blind(&self, blind: bool) {
+    pub(crate) fn set_blind(&self, blind: bool) {
         self.0.blind.store(blind, Ordering::Relaxed);
     }
 
     /// Sets whether stopping a container hangs.
-    pub fn set_stubborn(&self, stubborn: bool) {
+    pub(crate) fn set_stubborn(&self, stubborn: bool) {
         self.0.stubborn.send_replace(stubborn);
     }
 
@@ -162,12 +162,12 @@ impl Machine {
     }
 
     /// Drops the data plane, as a reboot would.
-    pub fn forget_network(&self) {
+    pub(crate) fn forget_network(&self) {
         *lock(&self.0.network) = None;
     }
 
     /// Ends the running containers whose image is set to exit by itself.
-    pub fn fates_come_true(&self) {
+    pub(crate) fn fates_come_true(&self) {
         for (task, container) in self.containers().into_iter().filter(|(_, found)| found.running) {
             match self.fate(&container.image) {
                 Fate::Fails => self.with(&task, |found| (found.running, found.exit_code) = (false, 1)),

@@ -10,7 +10,8 @@ mod world;
 pub use large::{Large, Traffic};
 pub use machine::{Container, Fate, Machine};
 pub use specs::{image, on_network, published, replicated, scale};
-pub use world::{SECOND, World};
+pub(crate) use world::SECOND;
+pub use world::World;
 
 #[cfg(test)]
 mod addresses;
@@ -43,8 +44,6 @@ mod lineage;
 #[cfg(test)]
 mod live;
 #[cfg(test)]
-mod mixed;
-#[cfg(test)]
 mod moves;
 #[cfg(test)]
 mod order;
@@ -52,6 +51,8 @@ mod order;
 mod placement;
 #[cfg(test)]
 mod platform;
+#[cfg(test)]
+mod previous_release;
 #[cfg(test)]
 mod programs;
 #[cfg(test)]

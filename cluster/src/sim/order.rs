@@ -123,7 +123,7 @@ fn a_rollback_does_not_wait_for_dependencies() {
 
 #[test]
 fn services_scaled_up_from_zero_start_in_dependency_order() {
-    let mut world = World::at_level(1, 0, crate::store::LEVEL);
+    let mut world = World::at_level(1, 0, crate::version::LEVEL);
     world.set_fate("db", Fate::NeverReady);
     world.add_service("db", replicated(0, "db")).unwrap();
     world.add_service("web", after(replicated(0, "v1"), "db", DependencyCondition::Healthy)).unwrap();

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::model::{
-    Affinity, Cluster, Device, Hook, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
+    Affinity, Cluster, Device, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
     ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
 use crate::orchestrator::Orchestrator;
 use crate::reconciler::Reconciler;
 use crate::scheduler::Scheduler;
-use crate::store::{LEVEL, create, update};
+use crate::store::{create, update};
 
 fn placed(mut spec: ServiceSpec, placement: Placement) -> ServiceSpec {
     spec.task.placement = placement;
@@ -94,27 +94,6 @@ fn task_is_scheduled_only_on_node_with_named_device() {
     world.change_node("node1", |node| node.description.get_or_insert_default().devices.push(card.clone()));
     world.ticks(5);
     assert_eq!(world.up("s").iter().map(|task| task.node_id.to_string()).collect::<Vec<_>>(), ["node1"]);
-}
-
-#[test]
-fn task_is_not_scheduled_on_node_too_old_for_its_spec() {
-    let mut world = World::new(2, 0);
-    let release = |world: &mut World, node: &str, level: u32| {
-        world.change_node(node, |node| node.description.get_or_insert_default().level = level);
-    };
-    release(&mut world, "node0", 0);
-    release(&mut world, "node1", 0);
-    let mut spec = replicated(2, "x");
-    spec.task.container.post_start = vec![Hook { command: vec!["true".into()], ..Hook::default() }];
-    world.add_service("s", spec).unwrap();
-    world.add_service("plain", replicated(2, "x")).unwrap();
-    world.ticks(5);
-    assert_eq!(world.up("plain").len(), 2);
-    let expected = "no suitable node (outdated release of skep on 2 nodes (without ContainerSpec.post_start))";
-    assert_eq!(reasons(&world), only(expected));
-    release(&mut world, "node1", LEVEL);
-    world.ticks(5);
-    assert_eq!(world.up("s").iter().map(|task| task.node_id.to_string()).collect::<Vec<_>>(), ["node1", "node1"]);
 }
 
 #[test]

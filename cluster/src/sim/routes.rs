@@ -134,15 +134,6 @@ fn automatic_rollback_does_not_reclaim_route_from_new_owner() {
 }
 
 #[test]
-fn scheduler_keeps_services_with_proxy_routes_off_nodes_running_older_skep_version() {
-    let mut world = World::new(2, 0);
-    world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
-    world.add_service("s", routed(2, "a.localhost:80")).unwrap();
-    world.ticks(8);
-    assert_eq!(Vec::from_iter(world.running().into_values()), ["node1"; 2]);
-}
-
-#[test]
 fn service_scaling_reuses_resolved_routes() {
     let (mut world, mut resolver) = (started(routed(1, "a.localhost:80")), RouteResolver::default());
     let first = resolver.resolve(&world.view);
@@ -150,20 +141,6 @@ fn service_scaling_reuses_resolved_routes() {
     assert!(Arc::ptr_eq(&first, &resolver.resolve(&world.view)));
     world.remove_service("s").unwrap();
     assert!(first.services.len() == 1 && resolver.resolve(&world.view).services.is_empty());
-}
-
-#[test]
-fn forward_auth_service_on_old_version_node_keeps_running_but_gets_no_proxy_traffic() {
-    let mut world = World::new(2, 0);
-    world.change_node("node0", |node| node.description.as_mut().unwrap().level = 1);
-    let mut spec = replicated(3, "x");
-    spec.task.placement.constraints = vec!["node.hostname==node0".into()];
-    world.add_service("s", spec).unwrap();
-    world.ticks(8);
-    world.add_service("app", routed(1, "a.localhost:80,forward-auth=http://s:9091/verify")).unwrap();
-    assert_rolls_one_by_one(&mut world);
-    assert_eq!(world.up("s").len(), 3);
-    assert!(current_backends(&world, 9091).is_empty());
 }
 
 #[test]

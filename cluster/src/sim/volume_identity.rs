@@ -10,7 +10,7 @@ use crate::data_guard::waits_for_data;
 use crate::model::{
     Cluster, Mode, Mount, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
 };
-use crate::store::{LEVEL, create, remove, update};
+use crate::store::{create, remove, update};
 use crate::volumes::{distrust_saved_volumes, loss};
 
 /// Long enough for a restart or the update of one slot.
@@ -149,9 +149,13 @@ fn node_does_not_start_tasks_with_missing_volume_until_operator_accepts_data_los
 #[test]
 fn upgrade_starts_tracking_existing_volumes_and_detects_later_disk_rollback() {
     let mut world = World::with_disks(3, 0);
-    change_cluster(&mut world, |cluster| cluster.level = 2);
     deploy(&mut world, "s", stateful(3));
-    change_cluster(&mut world, |cluster| cluster.level = LEVEL);
+    // A swarm of 0.2.0 has stored no records of the data.
+    let records = world
+        .view
+        .records::<crate::api::VolumeData>()
+        .map(|(id, _)| crate::store::remove_record::<crate::api::VolumeData>(id));
+    world.apply(records.collect());
     let (snapshot, before) = (world.disk("node0").clone(), world.transactions());
     world.ticks(60);
     assert_eq!(world.transactions() - before, 2);

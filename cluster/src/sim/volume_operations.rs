@@ -13,15 +13,15 @@ use tonic::{Request, Status};
 
 use super::volumes::stateful;
 use super::*;
+use crate::api::volume_control_server::VolumeControl;
 use crate::api::{
     BackupConsistency, BackupPolicy, OperationRequest, StartOperationRequest, VolumeAction, VolumeOperation,
     VolumeOperationKind, VolumePhase, VolumeStepResult,
 };
 use crate::model::{Cluster, NodeAvailability, ServiceSpec};
-use crate::proto::volume_control_server::VolumeControl;
-use crate::store::{LEVEL, update};
+use crate::store::update;
 use crate::volumes::distrust_saved_volumes;
-use crate::volumes::probes::record_existence;
+use crate::volumes::probes::record_finding;
 use crate::volumes::steps::{Job, pending_jobs};
 
 /// A volume's content: the number of transactions in it.
@@ -53,7 +53,7 @@ struct Swarm {
 impl Swarm {
     fn new(seed: u64, spec: ServiceSpec) -> Self {
         let mut world = World::new(3, seed);
-        fixture::add_target(&mut world, LEVEL).0.lock().unwrap().push(fixture::legacy_entry("aa", "data", 0));
+        fixture::add_target(&mut world).0.lock().unwrap().push(fixture::legacy_entry("aa", "data", 0));
         world.add_service("s", spec).unwrap();
         let disks = world.machines.keys().map(|node| (node.clone(), Disk::default())).collect();
         let mut swarm =
@@ -338,10 +338,12 @@ fn task_stays_pending_after_swarm_restore_until_its_volume_is_confirmed_to_exist
     assert!(swarm.world.running().is_empty());
     assert!(swarm.world.view.unassigned_tasks().any(|task| task.status.err.contains("volume data was not found")));
     let copy = swarm.world.view.volume_copy("data", &home).unwrap().clone();
-    swarm.world.apply(record_existence(&swarm.world.view, &copy, false));
+    let finding =
+        |problem: crate::api::DataProblem| crate::api::DataFinding { identity: None, problem: problem.into() };
+    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(crate::api::DataProblem::Missing)));
     swarm.ticks(5);
     assert!(swarm.world.running().is_empty());
-    swarm.world.apply(record_existence(&swarm.world.view, &copy, true));
+    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(crate::api::DataProblem::None)));
     swarm.assert_settled();
 }
 

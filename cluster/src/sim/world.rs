@@ -17,9 +17,13 @@ use super::machine::{Fate, Machine, description};
 use crate::agent::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
 use crate::allocator::Allocator;
 use crate::api::control_server::Control;
+use crate::api::{
+    CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
+    UpdateServiceRequest,
+};
 use crate::control::ControlService;
 use crate::dispatcher::status::apply_report;
-use crate::env::{AgentEnv, Chance, Clock, ManualClock};
+use crate::env::{AgentEnv, Clock, ManualClock, Random};
 use crate::inventory::SharedInventory;
 use crate::logs::LogBroker;
 use crate::model::{
@@ -27,10 +31,6 @@ use crate::model::{
     ServiceSpec, Task, TaskId, TaskSlot, TaskState, TaskStatus,
 };
 use crate::orchestrator::{Orchestrator, Reaper};
-use crate::proto::{
-    CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
-    UpdateServiceRequest,
-};
 use crate::reconciler::Reconciler;
 use crate::scheduler::{Rebalancer, Scheduler};
 use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
@@ -62,7 +62,7 @@ impl Brains {
 }
 
 /// A second in nanoseconds.
-pub const SECOND: i64 = 1_000_000_000;
+pub(crate) const SECOND: i64 = 1_000_000_000;
 /// The start time of every simulation, in nanoseconds since the epoch.
 const BEGINNING_NS: u64 = 1_000_000_000_000;
 /// The most steps that one task takes in a tick. No task needs more before it has to wait.
@@ -86,7 +86,7 @@ impl Seeded {
     }
 }
 
-impl Chance for Seeded {
+impl Random for Seeded {
     fn number(&self) -> u64 {
         self.with(|source| {
             source.state = source.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -270,7 +270,7 @@ impl World {
     }
 
     /// Adds a node, as the CA and the dispatcher would record its join.
-    pub fn add_node(&mut self, id: &str) {
+    pub(crate) fn add_node(&mut self, id: &str) {
         let host = Machine::new(id);
         self.outcomes.iter().for_each(|(image, outcome)| host.set_fate(image, *outcome));
         self.machines.insert(id.to_owned(), host);
@@ -372,7 +372,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub fn promote_service(&mut self, id: &str) -> Result<(), Status> {
+    pub(crate) fn promote_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.promote = true)
     }
 
@@ -380,7 +380,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub fn abort_service(&mut self, id: &str) -> Result<(), Status> {
+    pub(crate) fn abort_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.abort = true)
     }
 
@@ -395,7 +395,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
+    pub(crate) fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
         let request = RebalanceServiceRequest { r#ref: id.into(), parallelism };
         self.call_control(|control| Control::rebalance_service(control, Request::new(request)).now_or_never())
     }
@@ -430,12 +430,12 @@ impl World {
     }
 
     /// Runs `count` ticks.
-    pub fn ticks(&mut self, count: usize) {
+    pub(crate) fn ticks(&mut self, count: usize) {
         (0..count).for_each(|_| self.tick());
     }
 
     /// Every reconciler decides once, and its decision is committed.
-    pub fn brains(&mut self) {
+    pub(crate) fn brains(&mut self) {
         let mut reconcilers = std::mem::take(&mut self.reconcilers);
         for (reconciler, new) in
             reconcilers.all().into_iter().zip(Brains::since(self.leader_since_ns, &self.inventory).all())

@@ -8,9 +8,9 @@
 
 use std::borrow::Cow;
 
-use super::{RECORDS_SINCE, View, schema_level};
+use super::View;
+use crate::api::{Admission, StoreAction};
 use crate::model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
-use crate::proto::{Admission, StoreAction};
 
 /// Whether a service's current spec may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,8 +69,8 @@ impl View {
         (spec.annotations, spec.after) = (old_spec.annotations, old_spec.after);
         effective_service.spec_version = service.previous_spec_version;
         effective_service.update_status = Some(UpdateStatus { state: UpdateState::Paused, ..UpdateStatus::default() });
-        // Fall back to the spec of the newest task that was allowed to start. If a skep 0.2.0 leader stored two successive updates that
-        // both wait for `--after` dependencies, `previous_spec` is not allowed to run either.
+        // Fall back to the spec of the newest task that was allowed to start. A service without a record may have had two successive
+        // updates that both wait for `--after` dependencies. Then `previous_spec` is not allowed to run either.
         if self.record::<Admission>(&service.id).is_none()
             && self.admitted_tasks(service).all(|task| self.is_task_outdated(&effective_service, task))
             && let Some(task) = self.admitted_tasks(service).max_by_key(|task| task.spec_version)
@@ -105,7 +105,7 @@ impl View {
 
     fn has_started_current_spec(&self, service: &Service) -> bool {
         let is_current = |task: &Task| !self.is_task_outdated(service, task);
-        // A leader running skep 0.2.0 started replacement tasks with the new spec although the update was waiting.
+        // A service without a record may have replacement tasks with the new spec, although its update waits.
         let waits_for_dependency =
             |task: &Task| task.is_desired_to_run() && !task.waits_for.is_empty() && is_current(task);
         let is_waiting = service.dependency_wait().is_some()
@@ -116,27 +116,26 @@ impl View {
     }
 
     /// Returns the store action that records that the `--after` conditions are met for the service's current spec and, for a one-time job,
-    /// its current run. Returns `None` if some manager does not support `Admission` records yet.
-    pub(crate) fn admit_spec(&self, service: &Service) -> Option<StoreAction> {
+    /// its current run.
+    pub(crate) fn admit_spec(&self, service: &Service) -> StoreAction {
         let job_admission = self.current_admission(service).filter(|_| service.is_one_time_job());
         self.put_admission(service, job_admission.copied().unwrap_or_default())
     }
 
-    /// Returns the store action that lets a rolled-back service run without waiting for its `--after` dependencies. Returns `None` if some
-    /// manager does not support `Admission` records yet.
-    pub(crate) fn admit_rollback(&self, service: &Service) -> Option<StoreAction> {
+    /// Returns the store action that lets a rolled-back service run without waiting for its `--after` dependencies.
+    pub(crate) fn admit_rollback(&self, service: &Service) -> StoreAction {
         self.put_admission(service, Admission { is_rollback: true, ..Admission::default() })
     }
 
     /// Records `service rollback` of a job, which has no update status that would show it.
     pub(crate) fn record_job_rollback(&self, service: &Service) -> Option<StoreAction> {
-        (service.spec.mode.is_job() && self.was_ever_admitted(service)).then(|| self.admit_rollback(service))?
+        (service.spec.mode.is_job() && self.was_ever_admitted(service)).then(|| self.admit_rollback(service))
     }
 
     /// Like [`Self::admit_rollback`], but prevents a rolled-back one-time job from running again. The job gets a new iteration with no
     /// tasks, which stops the previous iteration and counts as completed. The caller must commit the modified `service` together with the
     /// returned action.
-    pub(crate) fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> Option<StoreAction> {
+    pub(crate) fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> StoreAction {
         if !service.is_one_time_job() {
             return self.admit_rollback(service);
         }
@@ -150,9 +149,9 @@ impl View {
         self.current_admission(service).is_some_and(|record| record.is_run_skipped)
     }
 
-    fn put_admission(&self, service: &Service, admission_flags: Admission) -> Option<StoreAction> {
+    fn put_admission(&self, service: &Service, admission_flags: Admission) -> StoreAction {
         let admission_record =
             Admission { spec_version: service.spec_version, job_iteration: service.job_iteration(), ..admission_flags };
-        (schema_level(self) >= RECORDS_SINCE).then(|| self.put_record(&service.id, admission_record))
+        self.put_record(&service.id, admission_record)
     }
 }

@@ -3,7 +3,7 @@
 use skep_common::duration::SECOND_NS;
 
 use super::View;
-use crate::proto::{Alert, AlertSilence, AlertTarget, Problem, StoreAction};
+use crate::api::{Alert, AlertSilence, AlertTarget, Problem, StoreAction};
 
 /// How far a leader's clock may be behind that of the leader that created a silence.
 const CLOCK_TOLERANCE_NS: i64 = 300 * SECOND_NS;

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::proto::StoreAction;
+use crate::api::StoreAction;
 
 /// Maximum number of actions batched into one Raft entry. The atomic switchover of a volume move with many slots and volumes may exceed it.
 pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;

@@ -7,8 +7,8 @@ use imbl::OrdMap;
 
 use super::View;
 use super::view::object_identity;
+use crate::api::{ObjectKind, StoreAction, store_action};
 use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
-use crate::proto::{ObjectKind, StoreAction, store_action};
 
 /// The recently changed keys, by version. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -74,8 +74,8 @@ impl DebounceBypass {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{StoreAction, StoreTransaction};
     use crate::model::{Service, Task};
-    use crate::proto::{StoreAction, StoreTransaction};
     use crate::store::create;
 
     #[test]

@@ -199,8 +199,8 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
-    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     /// A store that returns each transaction's events, as the objects' names before and after it.

@@ -70,7 +70,7 @@ impl NodeGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{View, create, remove, update};
 
     /// Applies `actions`, and returns the numbers of rebalanced services and unavailable nodes. A view restored from a snapshot must agree.

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use super::{LEVEL, ProposeError, Store, View, downgrade_for_managers, schema_level};
+use super::{ProposeError, Store, View, downgrade_for_managers, schema_level};
+use crate::api::{StoreAction, StoreTransaction};
 use crate::env::{Clock, SystemClock};
-use crate::proto::{StoreAction, StoreTransaction};
+use crate::version::LEVEL;
 
 /// An in-memory store that commits valid transactions immediately, exactly as the replicated state machine would.
 #[derive(Debug)]
@@ -52,8 +53,7 @@ impl MemoryStore {
         self.times_out_next.store(true, Ordering::SeqCst);
     }
 
-    /// Makes this store drop or reject fields that are newer than the swarm's schema version (`Cluster::level`), as if a manager ran an
-    /// older skep version.
+    /// Makes this store write at the swarm's level (`Cluster::level`), as the Raft store does.
     pub(crate) fn enforce_schema_level(&self) {
         self.heeds_level.store(true, Ordering::SeqCst);
     }

@@ -5,8 +5,6 @@ pub(crate) mod alerts;
 mod batch;
 mod change_log;
 mod debounce_bypass;
-#[cfg(test)]
-mod details_tests;
 mod events;
 mod groups;
 mod memory;
@@ -31,23 +29,24 @@ pub(crate) use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
 pub(crate) use self::debounce_bypass::DebounceBypass;
 pub(crate) use self::events::{converged_event, reconstruct_task_events};
 pub(crate) use self::schema_version::{
-    DETAILS_SINCE, LEVEL, UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers,
-    require_min_schema_level, schema_level, unsupported_field_per_level,
+    UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers, field_unknown_to_previous_agents,
+    schema_level,
 };
 pub(crate) use admission::AdmissionState;
 pub(crate) use groups::{NodeGroup, ServiceGroup};
 pub(crate) use memory::MemoryStore;
 pub(crate) use reader::{ChangeReader, ViewChanges};
-pub(crate) use records::{RECORDS_SINCE, remove_record};
+pub(crate) use records::remove_record;
 pub(crate) use view::{ApplyError, Table, View};
-pub(crate) use volumes::{ServiceSlot, VOLUMES_SINCE};
+pub(crate) use volumes::ServiceSlot;
 
+use crate::version::LEVEL;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::proto::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, store_action};
+use crate::api::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, store_action};
 
 /// Why a transaction was not committed. Transactions never commit partially.
 #[derive(Debug, Clone, thiserror::Error)]

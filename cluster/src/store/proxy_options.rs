@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use super::{RECORDS_SINCE, View};
+use super::View;
 use crate::api::ProxyOptions;
 use crate::model::Node;
 
@@ -14,12 +14,4 @@ impl View {
     }
 }
 
-impl Node {
-    /// Whether the node runs an older skep version whose HTTP proxy would ignore some of `options`. Such a node must not run a proxy,
-    /// because it would treat a load balancer in front of it as the client. A route that allows the load balancer's network would then be
-    /// open to everyone.
-    pub(crate) fn ignores_proxy_options(&self, options: &ProxyOptions) -> bool {
-        let is_older_release = self.description.as_ref().is_some_and(|description| description.level < RECORDS_SINCE);
-        is_older_release && self.supports_routes() && options.affect_proxies()
-    }
-}
+impl Node {}

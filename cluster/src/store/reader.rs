@@ -100,8 +100,8 @@ fn is_same_for_tasks(old_node: Option<&Arc<Node>>, new_node: Option<&Arc<Node>>)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
     use crate::model::{NodeAttachment, NodeState, TaskState};
-    use crate::proto::{ObjectKind, StoreAction, StoreTransaction};
     use crate::store::{create, remove, update};
 
     fn commit(view: &mut View, actions: Vec<StoreAction>) {

@@ -3,11 +3,8 @@
 use super::{View, remove};
 use crate::api;
 use crate::api::record::Body;
-use crate::proto::store_action::Action;
-use crate::proto::{Object, ObjectKind, Record, StoreAction};
-
-/// The first store schema version that supports `Record` objects, the generic store entries defined in `records.proto`.
-pub(crate) const RECORDS_SINCE: u32 = 3;
+use crate::api::store_action::Action;
+use crate::api::{Object, ObjectKind, Record, StoreAction};
 
 /// A protobuf message type that can be saved in the swarm store as the body of a generic `Record` object.
 pub(crate) trait RecordBody: Sized + 'static {
@@ -98,15 +95,13 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{BackupRole, StoreTransaction, VolumeData};
-    use crate::store::check_actions_fit_level;
+    use crate::api::{BackupRole, StoreTransaction, VolumeData};
 
     #[test]
     fn store_records_are_versioned_listed_by_kind_and_snapshotted() {
         let transaction = |actions| StoreTransaction { actions, ..StoreTransaction::default() };
         let mut view = View::default();
         let created = vec![view.put_record("a", BackupRole::default()), view.put_record("b", VolumeData::default())];
-        assert!(check_actions_fit_level(RECORDS_SINCE - 1, &created).is_err());
         view.apply_transaction(&transaction(created), 1).unwrap();
         let undecided = BackupRole { is_undecided: true, ..BackupRole::default() };
         let change = transaction(vec![view.put_record("a", undecided.clone())]);

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use itertools::Itertools;
 
 use super::records::RecordBody;
-use super::{RECORDS_SINCE, View, remove_record, schema_level};
+use super::{View, remove_record};
+use crate::api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
 use crate::model::Service;
-use crate::proto::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
 
 pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of distinct good releases of a stack whose images and secrets are kept for rollbacks.
@@ -124,7 +124,7 @@ impl View {
     /// that created it, so nothing else would show this to a later `stack rm --volumes`.
     pub(crate) fn record_external_volumes(&self, service: &Service) -> Vec<StoreAction> {
         let stack = service.spec.annotations.labels.get(STACK_LABEL);
-        if stack.is_none() || schema_level(self) < RECORDS_SINCE {
+        if stack.is_none() {
             return Vec::new();
         }
         let mounts = service.spec.task.container.mounts.iter();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use imbl::{HashMap, OrdMap};
 use skep_common::duration::SECOND_NS;
 
-use crate::proto::{RequestDone, StoreTransaction};
+use crate::api::{RequestDone, StoreTransaction};
 
 /// Maximum number of requests retained.
 const RETAINED_MAX: usize = 4000;

@@ -2,17 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{RECORDS_SINCE, View, schema_level};
+use super::View;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
 use crate::data_guard;
 use crate::model::{Node, Service, Task};
 
 impl View {
-    /// Whether all managers can store [`VolumeData`].
-    pub(crate) fn tracks_data(&self) -> bool {
-        schema_level(self) >= RECORDS_SINCE
-    }
-
     pub(crate) fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
         self.record(&copy.id)
     }
@@ -85,7 +80,7 @@ impl View {
     pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
         let service_guards_data = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
         let expectation_for = |name: String| {
-            let copy = self.volume_copy(&name, &node.id).filter(|_| self.tracks_data())?;
+            let copy = self.volume_copy(&name, &node.id)?;
             Some((name, self.data_expectation(copy, service_guards_data() || self.is_guarded(copy))))
         };
         task.volume_names(Some(node)).into_iter().filter_map(expectation_for).collect()

@@ -6,9 +6,6 @@ use super::{Table, View};
 use crate::api::{BackupTarget, VolumeCopy, VolumeOperation};
 use crate::model::{Node, Service, Task};
 
-/// The schema level that introduced volume copies and operations.
-pub(crate) const VOLUMES_SINCE: u32 = 2;
-
 /// A service and one of its slots.
 pub(crate) type ServiceSlot<'a> = (&'a Service, u64);
 

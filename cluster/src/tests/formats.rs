@@ -16,7 +16,7 @@ async fn manager_starts_from_state_files_of_first_release() {
     let mut node = TestNode::start("fixture");
     node.stop().await.unwrap();
     let (from, to) = (fixture("first"), node.root().join("swarm"));
-    for file in files(&from).into_iter().filter(|file| !file.starts_with(from.join("wire"))) {
+    for file in files(&from) {
         let target = to.join(file.strip_prefix(&from).unwrap());
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(file, target).unwrap();
@@ -38,43 +38,48 @@ async fn manager_starts_from_state_files_of_first_release() {
     node.create_service("new", 1).await.unwrap();
 }
 
-/// Every field, enum value and RPC, with the properties that matter on the wire.
-fn protocol(directory: &Path) -> BTreeMap<String, String> {
+/// Every field, enum value and RPC, with the properties that matter on the wire. A name is not among them. A reserved field is `None`.
+fn protocol(directory: &Path) -> BTreeMap<String, Option<String>> {
     let compiled = protox::compile(files(directory), [directory]).unwrap();
     let mut definitions = BTreeMap::new();
     for file in &compiled.file {
-        for message in file.message_type.iter().flat_map(|message| std::iter::once(message).chain(&message.nested_type))
-        {
+        for message in &file.message_type {
             for field in &message.field {
-                let kind = (field.number(), field.r#type(), field.type_name(), field.label(), field.json_name());
-                definitions.insert(format!("{}.{}", message.name(), field.name()), format!("{kind:?}"));
+                // The type of a map's entries is named after the field, so its fields stand for it.
+                let entries = message
+                    .nested_type
+                    .iter()
+                    .find(|nested| field.type_name().ends_with(&format!(".{}", nested.name())));
+                let types = entries.map_or(vec![field], |entries| entries.field.iter().collect());
+                let kind = (Vec::from_iter(types.iter().map(|it| (it.r#type(), it.type_name()))), field.label());
+                definitions.insert(format!("{}.{}", message.name(), field.number()), Some(format!("{kind:?}")));
+            }
+            for number in message.reserved_range.iter().flat_map(|range| range.start()..range.end()) {
+                definitions.insert(format!("{}.{number}", message.name()), None);
             }
         }
-        for values in &file.enum_type {
-            definitions.extend(
-                values
-                    .value
-                    .iter()
-                    .map(|value| (format!("{}.{}", values.name(), value.name()), value.number().to_string())),
-            );
+        for (values, value) in file.enum_type.iter().flat_map(|it| it.value.iter().map(move |value| (it, value))) {
+            definitions.insert(format!("{}.{}", values.name(), value.name()), Some(value.number().to_string()));
         }
         for (service, method) in file.service.iter().flat_map(|s| s.method.iter().map(move |method| (s, method))) {
             let kind =
                 (method.input_type(), method.output_type(), method.client_streaming(), method.server_streaming());
-            definitions.insert(format!("{}/{}", service.name(), method.name()), format!("{kind:?}"));
+            definitions.insert(format!("{}/{}", service.name(), method.name()), Some(format!("{kind:?}")));
         }
     }
     definitions
 }
 
+/// Each release has passed this test against the one before, so no number that any of them has stored gets another meaning.
 #[test]
-fn swarm_protocol_stays_wire_compatible_with_earlier_releases() {
+fn swarm_protocol_stays_wire_compatible_with_the_previous_release() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
-    for release in ["first", "second", "third", "fourth"] {
-        let released = protocol(&fixture(release).join("wire"));
-        assert!(released.len() > 300);
-        for (name, kind) in released {
-            assert_eq!(now.get(&name), Some(&kind), "{name} means something else to nodes of the {release} release");
-        }
+    let mut released = protocol(&fixture("previous"));
+    // Only nodes that are refused now have used this message.
+    released.retain(|name, _| !name.starts_with("VolumeSurvey."));
+    assert!(released.len() > 1000);
+    for (name, kind) in released {
+        let current = now.get(&name).unwrap_or_else(|| panic!("{name} is gone: reserve its number"));
+        assert!(current.is_none() || *current == kind, "{name} means something else to the previous release");
     }
 }

@@ -131,7 +131,7 @@ impl TestNode {
             idle_exit: false,
             stays: false,
             timing: Timing::default(),
-            surroundings: AgentEnv { clock: Arc::new(self.clock.clone()), ..AgentEnv::system() },
+            env: AgentEnv { clock: Arc::new(self.clock.clone()), ..AgentEnv::system() },
             vitals: Vitals::default(),
         }
     }

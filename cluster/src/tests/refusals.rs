@@ -7,17 +7,17 @@ use std::time::SystemTime;
 use crate::Error;
 use crate::api::ca_client::CaClient;
 use crate::api::control_client::ControlClient;
+use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::raft_client::RaftClient;
 use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use crate::env::AgentEnv;
-use crate::proto::dispatcher_client::DispatcherClient;
-use crate::proto::{
+use crate::api::{
     CreateAttachmentRequest, CreateJoinTokenRequest, GetRootCaRequest, GetTaskRequest, HeartbeatRequest,
     IssueCertificateRequest, JoinRaftRequest, ListNodesRequest, ListTasksRequest, NodeRole, RaftMessage,
     RemoveJoinTokenRequest, RemoveNodeRequest, SessionRequest, TakeOverRequest, Task, TaskState, TaskStatus,
     TaskStatusUpdate, UpdateTaskStatusRequest,
 };
+use crate::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+use crate::env::AgentEnv;
 use crate::timing::Timing;
 use crate::transport::{Caller, Credentials, Peers, Tls};
 use http_body_util::StreamBody;

@@ -11,11 +11,11 @@ use futures::future::select_ok;
 use tonic::transport::Channel;
 
 use super::{ConnectionKind, Peers, WireError};
+use crate::api::UpdateTaskStatusRequest;
 use crate::api::ca_client::CaClient;
+use crate::api::dispatcher_client::DispatcherClient;
 use crate::api::{GetRootCaRequest, ManagerPeer};
 use crate::env::Clock;
-use crate::proto::UpdateTaskStatusRequest;
-use crate::proto::dispatcher_client::DispatcherClient;
 use crate::timing::Timing;
 
 /// How long to wait for a manager before also trying the next one, in milliseconds before the time scale is applied.

@@ -23,11 +23,12 @@ pub use identity::Caller;
 pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
 pub(crate) use managers::Managers;
 pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
-pub use peers::{Peers, channel_with_tls_config};
+pub(crate) use peers::{Peers, channel_with_tls_config};
 pub use refusal::REFUSED_PREFIX;
 pub(crate) use refusal::refusal_reason;
 pub(crate) use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
-pub use tls::{Credentials, Tls, pinned_client};
+pub(crate) use tls::pinned_client;
+pub use tls::{Credentials, Tls};
 pub(crate) use tls::{bootstrap_client_config, external_client_config, is_signed_by, verify_pem_chain};
 
 use std::net::SocketAddr;

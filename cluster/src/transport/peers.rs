@@ -53,7 +53,7 @@ type ConnectFn = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 type AddressOverride = (SocketAddr, SocketAddr);
 
 /// One multiplexed connection for each address and purpose.
-pub struct Peers {
+pub(crate) struct Peers {
     connect: Box<ConnectFn>,
     channels: Mutex<HashMap<(String, ConnectionKind), Channel>>,
     shortcut: watch::Sender<Option<AddressOverride>>,
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Peers {
 
 impl Peers {
     /// Creates a pool whose connections present the certificate in `tls`.
-    pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
+    pub(crate) fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let (address_override, override_receiver) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
             let (tls, override_receiver) = (tls.clone(), override_receiver.clone());
@@ -101,7 +101,7 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is invalid.
-    pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
+    pub(crate) fn channel(&self, addr: &str) -> Result<Channel, WireError> {
         self.channel_of_kind(addr, ConnectionKind::Calls)
     }
 
@@ -155,7 +155,7 @@ pub(crate) async fn manager_responds(channel: Channel) -> bool {
 ///
 /// # Errors
 /// If the address is invalid.
-pub fn channel_with_tls_config(
+pub(crate) fn channel_with_tls_config(
     addr: &str,
     timing: Timing,
     clock: &Arc<dyn Clock>,

@@ -111,7 +111,7 @@ impl Tls {
 ///
 /// # Errors
 /// If the root certificate is invalid.
-pub fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+pub(crate) fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = server_verifier(Arc::new(parse_root_store(root_pem)?))?;
     Ok(finish_client_config(client_builder(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
 }

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::human::ellipsis;
 
 use super::history::History;
-use crate::proto::{
+use crate::api::{
     BackupPolicy, CheckReport, OperationDetails, OperationPurpose, StoreAction, VolumeOperation, VolumePhase,
     VolumeStepResult,
 };
-use crate::store::{RECORDS_SINCE, TRANSACTION_ACTIONS_MAX, View, create, schema_level, update};
+use crate::store::{View, create, update};
 
 /// The maximum number of problems in a check's report, which has to fit into one transaction.
 const PROBLEMS_MAX: usize = 50;
@@ -153,21 +153,13 @@ pub(super) fn summarize_findings(view: &View, check_operation: &VolumeOperation)
 }
 
 /// Returns the store actions needed after a backup target's URL has changed, since earlier backups may not exist at the new URL. They
-/// schedule a repository check or, if some manager is too old for checks, mark those backups as lost.
+/// schedule a repository check .
 pub(crate) fn doubt_saved_backups(
     view: &View,
     backup_target: &str,
     check_operation_id: String,
     now_ns: i64,
 ) -> Vec<StoreAction> {
-    if schema_level(view) < RECORDS_SINCE {
-        let intact_backups = saved_backups(view, backup_target)
-            .filter(|backup_run| !is_lost(backup_run))
-            .take(TRANSACTION_ACTIONS_MAX - 1);
-        return intact_backups
-            .map(|backup_run| mark_lost(backup_run, &format!("was saved before the URL of {backup_target} changed")))
-            .collect();
-    }
     let has_started_backups = view
         .operations()
         .any(|backup_run| backup_run.is_backup() && backup_run.target() == backup_target && backup_run.started_ns != 0);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::data;
 use super::role::was_restored;
+use crate::api::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
 use crate::inventory::Inventory;
 use crate::model::{Node, NodeState, Service, Task, TaskSlot};
-use crate::proto::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
 use crate::store::{View, create, remove, update};
 
 /// Pending changes to the store's volume copy objects, collected so that each object is written once.
@@ -115,7 +115,7 @@ pub(super) fn set_volume_nodes<'a>(
 /// Records as superseded an earlier state of a service's data that has come back, as the source of a move does when its disk is reverted.
 /// A restored swarm does not know what happened after its snapshot, so there the copy may have writes that the current one lacks.
 fn record_returned_copy(view: &View, inventory: &Inventory) -> Option<Vec<StoreAction>> {
-    let mut volumes = inventory.idle_volumes(view).filter(|_| view.tracks_data() && !was_restored(view));
+    let mut volumes = inventory.idle_volumes(view).filter(|_| !was_restored(view));
     volumes.find_map(|(node, name, volume)| {
         let identity = volume.identity.as_ref().filter(|_| view.volume_copy(name, &node.id).is_none())?;
         if !has_newer_copy(view, name, identity) || !inventory.is_settled(view, &node.id, name) {

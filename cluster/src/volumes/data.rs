@@ -3,20 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::api::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
 use crate::data_guard;
 use crate::model::{Node, Task};
 use crate::orchestrator::replace_task;
-use crate::proto::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
 use crate::reconciler::IdSource;
 use crate::store::{View, remove_record, update};
 
-/// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing, or if not all managers can store it
-/// yet.
+/// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing.
 pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {
     let stored_data = view.record::<VolumeData>(copy_id).cloned().unwrap_or_default();
     let mut data = stored_data.clone();
     edit(&mut data);
-    (data != stored_data && view.tracks_data()).then(|| view.put_record(copy_id, data))
+    (data != stored_data).then(|| view.put_record(copy_id, data))
 }
 
 /// Stores the data identity that a node has reported for each volume after a backup, unless a probe of the volume has already seen a later
@@ -79,7 +78,7 @@ pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = Store
 /// Returns atomic groups of store actions that mark unused volumes as released, add warnings to tasks whose volume data changed, and
 /// reschedule tasks that wait for data. The `VolumeCopy` records must have been reconciled first.
 pub(super) fn reconcile_data(view: &View, now_ns: i64, id_generator: IdSource<'_>) -> Vec<Vec<StoreAction>> {
-    let tracked_copies = || view.volume_copies().values().filter(|_| view.tracks_data());
+    let tracked_copies = || view.volume_copies().values();
     let update_release = |copy: &VolumeCopy| {
         let is_unused = view.slots_keeping(copy).next().is_none();
         // A service that is created again while the node is down waits for this data, also after the node's removal.

@@ -2,7 +2,7 @@
 
 use skep_common::duration::SECOND_NS;
 
-use super::requests::{plan_move, supports_volume_steps};
+use super::requests::plan_move;
 use crate::api::{VolumeOperation, VolumeOperationKind, VolumePhase};
 use crate::model::{Node, NodeAvailability, Service, Task, TaskReason};
 use crate::reconciler::{Decision, IdSource};
@@ -78,9 +78,7 @@ fn plan_drain_move(
     if move_operations().any(|operation| !operation.has_ended() && operation.service == service.name()) {
         return Err(waiting_reason("another slot of the service is moving".to_owned()));
     }
-    let can_receive_volumes = |node: &Node| {
-        supports_volume_steps(node) && names.iter().all(|name| view.volume_copy(name, &node.id).is_none())
-    };
+    let can_receive_volumes = |node: &Node| names.iter().all(|name| view.volume_copy(name, &node.id).is_none());
     let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &source_node.id), can_receive_volumes, now_ns)
         .map_err(|reason| blocked_reason(format!("no node without a volume of the same name can run {reason}")))?;
     // Prefer nodes on which this move has not failed, and then those with the fewest incoming moves.

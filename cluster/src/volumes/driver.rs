@@ -11,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::steps::{Job, build_step, pending_jobs};
 use super::{probes, reports};
+use crate::api::{ReportVolumesRequest, StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::env::Clock;
 use crate::error::Error;
 use crate::inventory::{SharedInventory, Volumes};
-use crate::proto::{ReportVolumesRequest, StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
 use crate::store::{Store, View, update};
 
 /// A volume operation, such as a move or backup, fails once its steps have kept failing for this long without making progress.
@@ -32,7 +32,7 @@ pub(crate) trait StepTransport: Send + Sync + 'static {
     /// Runs a step on a node, or on [`LEADER`](super::steps::LEADER). A lost connection is a retryable result.
     async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult;
 
-    /// Asks a node for its volumes. The error's kind is `NotSupported` if its release does not report them.
+    /// Asks a node for its volumes.
     async fn report_volumes(&self, _node_id: &str, _request: ReportVolumesRequest) -> Result<Volumes, Error> {
         Err(Error::not_supported("this transport reaches no disks"))
     }

@@ -5,11 +5,11 @@ use itertools::Itertools;
 use super::copies::{CopyEdits, set_volume_nodes};
 use super::data::edit_record;
 use super::loss;
+use crate::api::{AcceptLossRequest, DataProblem, ObjectKind, StoreAction};
 use crate::error::Error;
 use crate::inventory::{DataMap, Inventory};
 use crate::model::{Node, Service};
-use crate::proto::{AcceptLossRequest, DataProblem, ObjectKind, StoreAction};
-use crate::store::{RECORDS_SINCE, View, remove, require_min_schema_level, update};
+use crate::store::{View, remove, update};
 
 /// Gives each replica of a service the volumes on its node, unless it has a copy already, and pins it there if the service exists. Copies
 /// on other nodes stay as they are, so `status` reports those that nothing uses.
@@ -43,8 +43,6 @@ pub(crate) fn choose(
     name: &str,
     node: Option<&Node>,
 ) -> Result<(Vec<StoreAction>, Vec<String>), Error> {
-    require_min_schema_level(view, RECORDS_SINCE, "choosing a volume")
-        .map_err(|error| Error::conflict(error.to_string()))?;
     let locations = DataMap::new(view, inventory).locations(name);
     let present = locations.iter().filter(|it| it.found.is_some() || it.has_data && it.users.is_empty());
     let present = present.filter(|it| view.node(it.node_id).is_some() && node.is_none_or(|node| node.id == it.node_id));

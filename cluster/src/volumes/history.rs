@@ -10,11 +10,11 @@ use super::checks::{is_lost, last_report};
 use super::requests::is_left_behind;
 use super::sets::has_hooks;
 use super::verify::leaves_failure_open;
-use crate::model::calendar::timetable::RETRY_DELAYS;
-use crate::proto::{
+use crate::api::{
     BackupConsistency, ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation,
     VolumePhase,
 };
+use crate::model::calendar::timetable::RETRY_DELAYS;
 use crate::reconciler::Decision;
 use crate::store::{View, remove, remove_record, update};
 

@@ -4,7 +4,6 @@ use skep_common::duration::parse_positive_nanoseconds;
 
 use crate::error::Error;
 use crate::model::{Schedule, ServiceSpec};
-use crate::store::{RECORDS_SINCE, View, require_min_schema_level};
 
 pub(super) const EXCLUDE: &str = "skep.backup.exclude";
 const VERIFY_PREFIX: &str = "skep.backup.verify";
@@ -56,16 +55,16 @@ impl<'a> VerifySettings<'a> {
     }
 }
 
-pub(crate) fn check_backup_labels(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
+pub(crate) fn check_backup_labels(spec: &ServiceSpec) -> Result<(), Error> {
     for (key, value) in &spec.annotations.labels {
-        if let Some(reason) = find_error(view, spec, key, value.trim()) {
+        if let Some(reason) = find_error(spec, key, value.trim()) {
             return Err(Error::bad_argument(format!("invalid label {key}: {reason}")));
         }
     }
     Ok(())
 }
 
-fn find_error(view: &View, spec: &ServiceSpec, key: &str, value: &str) -> Option<String> {
+fn find_error(spec: &ServiceSpec, key: &str, value: &str) -> Option<String> {
     let require_label = |required_label: &str| {
         label(spec, required_label).is_empty().then(|| format!("it needs the label {required_label}"))
     };
@@ -75,9 +74,9 @@ fn find_error(view: &View, spec: &ServiceSpec, key: &str, value: &str) -> Option
             .map(|name| format!("the service does not mount a local volume {name}")),
         VERIFY_COMMAND => value.is_empty().then(|| "the command is empty".to_owned()),
         VERIFY_SCHEDULE if spec.backups.is_empty() => Some("the service has no backup policy to verify".to_owned()),
-        VERIFY_SCHEDULE => require_label(VERIFY_COMMAND)
-            .or_else(|| Schedule::find_error(value, label(spec, VERIFY_TIME_ZONE)))
-            .or_else(|| require_min_schema_level(view, RECORDS_SINCE, "it").err().map(|error| error.to_string())),
+        VERIFY_SCHEDULE => {
+            require_label(VERIFY_COMMAND).or_else(|| Schedule::find_error(value, label(spec, VERIFY_TIME_ZONE)))
+        }
         VERIFY_TIME_ZONE => require_label(VERIFY_SCHEDULE),
         VERIFY_TIMEOUT => parse_positive_nanoseconds(value).err().map(|error| error.to_string()),
         _ => key.starts_with(VERIFY_PREFIX).then(|| format!("use one of {}", VERIFY_LABELS.join(", "))),

@@ -3,10 +3,10 @@
 use itertools::Itertools;
 
 use super::data::edit_record;
+use crate::api::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::data_guard::waits_for_data;
 use crate::error::Error;
 use crate::model::Node;
-use crate::proto::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
 use crate::store::{View, remove, update};
 
 /// Returns the store actions for `volume accept-loss`, which lets tasks start without the volume data that they are waiting for. No volume

@@ -38,7 +38,7 @@ use crate::inventory::{Inventory, SharedInventory};
 use crate::model::calendar::timetable::RECHECK_NS;
 use crate::model::{Service, ServiceId};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ChangeReader, VOLUMES_SINCE, View, schema_level};
+use crate::store::{ChangeReader, View};
 
 /// The reconciler of volume copies and operations.
 #[derive(Debug, Default)]
@@ -100,9 +100,6 @@ impl Reconciler for VolumeReconciler {
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         self.read_changes(view, now_ns);
         let mut decision = Decision::default();
-        if schema_level(view) < VOLUMES_SINCE {
-            return decision;
-        }
         decision.changes = history::correct_future_dates(view, now_ns);
         if !decision.changes.is_empty() {
             return decision;

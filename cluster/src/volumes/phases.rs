@@ -10,8 +10,8 @@ use super::steps::store_details;
 use super::tasks::{self, Verdict};
 use super::{checks, sets, verify};
 use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
+use crate::api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
 use crate::model::{Node, NodeAvailability, Task};
-use crate::proto::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
 use crate::reconciler::{Decision, IdSource};
 use crate::store::{View, update};
 
@@ -145,13 +145,9 @@ fn start<'a>(history: &History<'a>, operation: &'a VolumeOperation, now_ns: i64)
     let view = history.view;
     let phase = if stops_tasks(operation) { VolumePhase::Copying } else { VolumePhase::Uploading };
     let cleanup_nodes = operation.working_nodes().map(str::to_owned).collect();
-    let mut started_operation =
-        VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) };
+    let started_operation = VolumeOperation { started_ns: now_ns, cleanup_nodes, ..in_phase(operation, phase, now_ns) };
     let details = match operation.purpose() {
-        Backup => {
-            sets::add_compatibility_notes(view, &mut started_operation);
-            sets::source_details(view, operation)
-        }
+        Backup => sets::source_details(view, operation),
         Verify if operation.is_recurring() => match verify::scheduled_details(history, operation) {
             Some(details) => details,
             None => return wait(operation, "waits for the next backup".to_owned()),

@@ -12,14 +12,13 @@ use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::data::edit_record;
 use super::driver::Driver;
-use super::requests::supports_volume_steps;
-use crate::data_guard;
-use crate::inventory::{Inventory, SharedInventory};
-use crate::model::{Node, NodeState, Task, TaskId};
-use crate::proto::{
+use crate::api::{
     DataFinding, DataProbe, DataProblem, DataRule, ObjectKind, StoreAction, VolumeAction, VolumeCopy, VolumeData,
     VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult,
 };
+use crate::data_guard;
+use crate::inventory::{Inventory, SharedInventory};
+use crate::model::{Node, NodeState, Task, TaskId};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
 
 /// The interval between rounds in which the leader checks volumes on their nodes. A volume is checked in every round while it has a
@@ -173,11 +172,7 @@ impl ProbePlanner {
             copy.id.clone(),
             LastProbe { trigger: probe_trigger, round: probe_round, repeats_until, owes_generation },
         );
-        Some(VolumeProbe {
-            expected: Some(expected_data),
-            raises_generation: owes_generation && view.tracks_data(),
-            kept_for: protection,
-        })
+        Some(VolumeProbe { expected: Some(expected_data), raises_generation: owes_generation, kept_for: protection })
     }
 
     /// Converts a node's volume check results into atomic groups of store actions. A volume whose result is missing or stale is checked
@@ -204,12 +199,10 @@ impl ProbePlanner {
             };
             let are_records_unchanged = view.volume_copy(&volume_copy.name, &volume_copy.node_id) == Some(volume_copy)
                 && view.volume_data(volume_copy) == data_record.as_ref();
-            let actions = result.filter(|_| are_records_unchanged).and_then(|result| match &result.probe {
-                Some(findings) => {
-                    findings.volumes.get(&volume_copy.name).map(|finding| record_finding(view, volume_copy, finding))
-                }
-                None => Some(record_existence(view, volume_copy, result.volumes.contains(&volume_copy.name))),
-            });
+            let actions = result
+                .filter(|_| are_records_unchanged)
+                .and_then(|result| result.probe.as_ref()?.volumes.get(&volume_copy.name))
+                .map(|finding| record_finding(view, volume_copy, finding));
             match actions {
                 Some(_) => last_probe.owes_generation = false,
                 None => last_probe.repeats_until = last_probe.repeats_until.max(last_probe.round + 1),
@@ -248,25 +241,13 @@ fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec
     tasks
 }
 
-/// The store actions to apply after a node running skep 0.2.0, which has no volume identities, has reported whether it has a volume.
-pub(crate) fn record_existence(view: &View, copy: &VolumeCopy, volume_exists: bool) -> Vec<StoreAction> {
-    let problem = match volume_exists {
-        false => DataProblem::Missing,
-        true if view.is_superseded(copy) && copy.slots.is_empty() => DataProblem::Outdated,
-        true => DataProblem::None,
-    };
-    record_finding(view, copy, &DataFinding { identity: None, problem: problem.into() })
-}
-
 /// Returns the store actions that save the result of checking one volume on its node. Committing them fails with a version conflict if the
 /// `VolumeCopy` or `VolumeData` record has changed in the meantime.
-fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
+pub(crate) fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
     let is_claimed_by_replica = view.slots_keeping(copy).next().is_some();
-    let is_volume_needed = is_claimed_by_replica && view.tracks_data()
-        || !tasks.is_empty()
-        || copy.is_unconfirmed && !copy.slots.is_empty();
+    let is_volume_needed = is_claimed_by_replica || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
     if finding.problem() == DataProblem::Missing && !is_volume_needed && !view.is_known_loss(copy) {
         // A user has removed the volume, so delete its record. The no-op `update` makes the transaction fail if the record was modified
         // concurrently, because `remove` does not check the version.
@@ -335,14 +316,10 @@ pub(crate) async fn run(operation_driver: &Driver) {
 
 async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>) {
     let volumes = Vec::from_iter(probe.volumes.keys().cloned());
-    // A node running skep 0.1.0 does not support volume checks. Skip the request and assume that all its volumes exist.
-    if !driver.store.view().node(&probe.node_id).is_some_and(supports_volume_steps) {
-        return (probe, Some(VolumeStepResult { volumes, ..VolumeStepResult::default() }));
-    }
     let probe_step = VolumeStep {
         action: VolumeAction::Probe.into(),
         operation: Some(VolumeOperation { volumes, ..VolumeOperation::default() }),
-        probe: Some(DataProbe { volumes: probe.volumes.clone(), survey: None }),
+        probe: Some(DataProbe { volumes: probe.volumes.clone() }),
         ..VolumeStep::default()
     };
     let progress = AtomicU64::new(0);

@@ -4,9 +4,9 @@
 use super::history::remove_operation;
 use super::phases::failed;
 use super::role::suspend_writes;
-use crate::model::{Cluster, TaskState};
-use crate::proto::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
-use crate::store::{LEVEL, View, remove, update};
+use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
+use crate::model::TaskState;
+use crate::store::{View, remove, update};
 
 /// Returns the store actions to apply after the swarm is restored from a snapshot. They make tasks wait until their nodes confirm that the
 /// volumes exist, and end unfinished volume operations without deleting any volume. They also suspend writes to backup repositories and
@@ -14,9 +14,6 @@ use crate::store::{LEVEL, View, remove, update};
 pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let mark_unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
     let mut actions: Vec<_> = view.volume_copies().values().map(|copy| mark_unconfirmed(copy)).collect();
-    // Upgrade the store schema to the current level, because the schema of a skep 0.2.0 snapshot does not support the generic records
-    // written below. This is safe because a restored swarm has no other manager.
-    actions.extend(view.cluster().map(|cluster| update(Cluster { level: LEVEL, ..Cluster::clone(cluster) })));
     actions.push(suspend_writes(view));
     actions.extend(view.pause_alert_targets(|_| true));
     for operation in view.operations() {

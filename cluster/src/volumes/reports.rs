@@ -1,15 +1,13 @@
 //! Sends the requests of the inventory's [`Collector`] to the nodes.
 
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use skep_common::ErrorKind;
 
 use super::driver::Driver;
+use crate::api::ReportVolumesRequest;
 use crate::inventory::Volumes;
 use crate::inventory::collector::{Collector, ROUND, Request};
-use crate::proto::{DataProbe, ReportVolumesRequest, VolumeAction, VolumeStep, VolumeSurvey};
 
 /// The minimum time between plans, which bounds their cost while the store is busy.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -51,17 +49,6 @@ async fn send(driver: &Driver, request: Request) -> (Request, Option<Volumes>) {
     let ask = async {
         let message = ReportVolumesRequest { kept: request.kept.clone() };
         let report = driver.transport.report_volumes(&request.node_id, message).await;
-        if let (Err(error), Some(kept)) = (&report, &request.kept)
-            && error.kind() == ErrorKind::NotSupported
-        {
-            // An older release keeps the volumes that it is told a job uses, and prints "the job or service uses it".
-            let survey = Some(VolumeSurvey {
-                jobs: kept.names.keys().map(|name| (name.clone(), "or service".into())).collect(),
-            });
-            let probe = Some(DataProbe { survey, ..DataProbe::default() });
-            let step = VolumeStep { action: VolumeAction::Probe.into(), probe, ..VolumeStep::default() };
-            driver.transport.run_step(&request.node_id, step, &AtomicU64::new(0)).await;
-        }
         report
             .inspect_err(|error| tracing::debug!(node = %request.node_id, %error, "a node does not report its volumes"))
             .ok()

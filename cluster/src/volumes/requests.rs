@@ -6,13 +6,13 @@ use skep_common::names::check_volume_name;
 use super::labels::EXCLUDE;
 use super::phases::stops_tasks;
 use super::role::write_refusal;
-use super::sets::{backup_set, for_set, merged_policies, source_copies, supports_data_ids};
-use crate::api::OperationPurpose::{Backup, Move, Restore, Verify};
+use super::sets::{for_set, merged_policies, source_copies, unit_of_copy};
+use crate::api::OperationPurpose::{Backup, Move, Restore};
 use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
 use crate::error::Error;
 use crate::model::{Node, NodeAvailability};
 use crate::scheduler::nodes_for_slots;
-use crate::store::{VOLUMES_SINCE, View};
+use crate::store::View;
 
 /// The maximum number of slots whose tasks an operation may stop. Switching to the destination changes the service and the pending task of
 /// each slot in one transaction.
@@ -83,11 +83,6 @@ pub(crate) fn find_target<'a>(view: &'a View, name: &str) -> Result<&'a BackupTa
             "backup target {name} not found: see `skep backup target ls` and `skep backup target create`"
         ))
     })
-}
-
-/// Whether a node's agent can execute volume steps.
-pub(super) fn supports_volume_steps(node: &Node) -> bool {
-    node.description.as_ref().is_some_and(|description| description.level >= VOLUMES_SINCE)
 }
 
 pub(super) fn valid_name(name: &str) -> Result<&str, Error> {
@@ -184,7 +179,7 @@ fn plan_backup(
     inherit_consistency: bool,
     mut operation: VolumeOperation,
 ) -> VolumeOperation {
-    let backup_copies = backup_set(view, copy);
+    let backup_copies = unit_of_copy(view, copy);
     let policies = merged_policies(view, &backup_copies);
     let inherited = policies.iter().max_by_key(|(_, candidate_policy)| {
         (candidate_policy.target == operation.target(), candidate_policy.volume == copy.name)
@@ -214,15 +209,8 @@ fn plan_backup(
 /// The reason why an operation cannot start, not counting conflicts with other operations.
 pub(super) fn find_obstacle(view: &View, operation: &VolumeOperation) -> Option<String> {
     let node_obstacle = |id: &str| {
-        let name = view.node_name(id);
-        match view.node(id).filter(|node| !node.is_down()) {
-            None => Some(format!("node {name} is down or removed: see `skep node ls`")),
-            Some(node) if !supports_volume_steps(node) => {
-                Some(format!("node {name} runs a release without volume operations: upgrade it"))
-            }
-            Some(_) => (operation.purpose() == Verify && !supports_data_ids(view, id))
-                .then(|| format!("node {name} runs a release that cannot verify backups: upgrade it")),
-        }
+        let is_down = view.node(id).is_none_or(Node::is_down);
+        is_down.then(|| format!("node {} is down or removed: see `skep node ls`", view.node_name(id)))
     };
     let too_many_volumes = || {
         (operation.purpose() == Backup && operation.volumes.len() > VOLUMES_MAX).then(|| {

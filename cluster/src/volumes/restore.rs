@@ -6,7 +6,7 @@ use skep_common::duration::SECOND_NS;
 use super::checks::damaged_snapshots;
 use super::requests::{check_operation, check_slots_fit, find_target, only_copy, relevant_copies, valid_name};
 use super::role::backup_role;
-use super::sets::{supports_data_ids, unit_of_copy};
+use super::sets::unit_of_copy;
 use crate::api::{
     BackupPolicy, CatalogEntry, OperationPurpose, RestoreItem, StartRestoreRequest, StartRestoreResponse, VolumeCopy,
     VolumeOperation, VolumeStepResult,
@@ -165,25 +165,6 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Limits the restore to one volume, because skep 0.2.0 restores one volume at a time and would start the task in between.
-    fn limit_to_one_volume(&self, selection: &mut Selection) -> Result<(), Error> {
-        let names = selection.entries.iter().map(volume_of).collect_vec();
-        let node = self.node.hostname();
-        if self.view.tasks_using_volumes(&names, &self.node.id).iter().any(|task| task.is_desired_to_run()) {
-            return Err(Error::conflict(format!(
-                "volumes {} cannot be restored together until {node} and all managers are upgraded: scale the service to 0 and \
-                 restore each, or pass --only",
-                names.join(", ")
-            )));
-        }
-        selection.entries.truncate(1);
-        selection.notes.push(format!(
-            "{node} or a manager runs an older release: restore each of {} separately",
-            names.join(", ")
-        ));
-        Ok(())
-    }
-
     /// Moves the service slots to the node that gets the restored volumes, but only if their current volume copies are lost.
     fn hand_over_slots(
         &self,
@@ -254,9 +235,6 @@ pub(crate) fn plan_restore(
         ..RestoreQuery::default()
     };
     let mut snapshot_selection = replica.select(&target, snapshot_listing, query)?;
-    if snapshot_selection.entries.len() > 1 && !supports_data_ids(view, &replica.node.id) {
-        replica.limit_to_one_volume(&mut snapshot_selection)?;
-    }
     let restored_volume_names =
         snapshot_selection.entries.iter().map(|it| new_name.clone().unwrap_or_else(|| volume_of(it))).collect_vec();
     restored_volume_names.iter().try_for_each(|name| valid_name(name).map(drop))?;

@@ -1,9 +1,8 @@
 //! Tracks the writer ID that identifies this swarm in backup repositories, and whether the swarm may write to them. This matters because a
 //! swarm restored from a snapshot uses the same repositories as the original swarm.
 
-use super::sets::supports_data_ids;
+use crate::api::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
 use crate::error::Error;
-use crate::proto::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
 use crate::store::View;
 
 const ROLE_KEY: &str = "swarm";
@@ -35,12 +34,10 @@ pub(super) fn write_refusal(view: &View, operation: &VolumeOperation) -> Option<
         None
     } else if backup_role(view).is_undecided {
         Some(UNDECIDED.to_owned())
-    } else if is_prune {
-        Some("this swarm is a drill, which deletes nothing of the original's: prune from the original".to_owned())
     } else {
-        let node = view.node_name(&operation.source);
-        (!supports_data_ids(view, &operation.source))
-            .then(|| format!("node {node} runs a release that cannot mark its snapshots as a drill's: upgrade it"))
+        is_prune.then(|| {
+            "this swarm is a drill, which deletes nothing of the original's: prune from the original".to_owned()
+        })
     }
 }
 

@@ -11,14 +11,14 @@ use super::history::{History, last_restore_ns, next_runs, remove_operation};
 use super::labels::EXCLUDE;
 use super::requests::find_obstacle;
 use super::role::maintains_repositories;
-use super::sets::{backup_set, for_set, merged_policies, policies_of_copy, retention};
+use super::sets::{for_set, merged_policies, policies_of_copy, retention, unit_of_copy};
 use super::verify::scheduled_verifications;
 use crate::api::OperationPurpose::{Backup, Check, Prune, SwarmBackup};
 use crate::api::{BackupPolicy, BackupTarget, VolumeCopy, VolumeOperation};
 use crate::model::calendar::timetable::{RETRY_DELAYS, Timetable, retry_time};
 use crate::model::{Schedule, Service};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::{RECORDS_SINCE, View, create, schema_level, update};
+use crate::store::{View, create, update};
 
 const HOUR_NS: i64 = 3600 * SECOND_NS;
 /// The schedule of backup repository checks and prunes. Users cannot choose it.
@@ -39,7 +39,7 @@ fn desired_runs(view: &View, services: &[&Service]) -> Vec<VolumeOperation> {
     let mut covered_copy_ids = BTreeSet::new();
     for copy in view.volume_copies().values() {
         if !covered_copy_ids.contains(&copy.id) && !policies_of_copy(view, copy).is_empty() {
-            let backup_copies = backup_set(view, copy);
+            let backup_copies = unit_of_copy(view, copy);
             covered_copy_ids.extend(backup_copies.iter().map(|member| &member.id));
             desired_operations.extend(backups_of_set(view, &backup_copies, &copy.series()));
             desired_operations.extend(scheduled_verifications(view, &backup_copies));
@@ -77,7 +77,7 @@ fn runs_of_target(view: &View, target: &BackupTarget) -> Vec<VolumeOperation> {
     // Keep scheduling checks and prunes of a backup repository once any has been scheduled. The repository can still hold snapshots after
     // the records of the backup operations have been deleted.
     let has_started = |purpose| view.operations().any(|run| run.purpose() == purpose && run.target() == name);
-    let is_in_use = schema_level(view) >= RECORDS_SINCE && saved_backups(view, name).next().is_some();
+    let is_in_use = saved_backups(view, name).next().is_some();
     let has_retention_policy = saved_backups(view, name).any(|run| run.backup.as_ref().and_then(retention).is_some());
     for (purpose, needs_maintenance) in [(Check, is_in_use), (Prune, has_retention_policy)] {
         if (needs_maintenance || has_started(purpose)) && maintains_repositories(view) {

@@ -10,14 +10,7 @@ use itertools::Itertools;
 use super::labels::excluded_volumes;
 use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDetails, VolumeCopy, VolumeOperation};
 use crate::model::Service;
-use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
-
-/// Returns whether the managers and `node` run a skep version that assigns IDs to volume data and can back up several volumes together. For
-/// a removed node, only the managers are checked.
-pub(super) fn supports_data_ids(view: &View, node: &str) -> bool {
-    let description = view.node(node).and_then(|node| node.description.as_ref());
-    schema_level(view) >= RECORDS_SINCE && description.is_none_or(|description| description.level >= RECORDS_SINCE)
-}
+use crate::store::{ServiceSlot, View};
 
 /// Whether a mount source of the replica slot, which may be a template, expands to this volume copy's name.
 fn names_copy(view: &View, (service, slot): ServiceSlot<'_>, source: &str, copy: &VolumeCopy) -> bool {
@@ -76,11 +69,6 @@ pub(super) fn unit_of_copy<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a 
         }
     }
     consistency_group.into_values().collect()
-}
-
-/// The volume copies that are saved together in one backup of this volume copy.
-pub(super) fn backup_set<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a VolumeCopy> {
-    if supports_data_ids(view, &copy.node_id) { unit_of_copy(view, copy) } else { vec![copy] }
 }
 
 /// Returns `operation` with its volumes and node taken from the backup set `backup_copies`.
@@ -164,25 +152,4 @@ pub(super) fn source_details(view: &View, operation: &VolumeOperation) -> Operat
             .collect(),
         ..OperationDetails::default()
     }
-}
-
-/// Adds notes for the user about how a backup behaves differently when its node or a manager runs skep 0.2.0.
-pub(super) fn add_compatibility_notes(view: &View, backup: &mut VolumeOperation) {
-    let node = view.node_name(&backup.source).to_owned();
-    let omits_related_volumes =
-        |volume_copy: &&VolumeCopy| unit_of_copy(view, volume_copy).len() > backup.volumes.len();
-    if !supports_data_ids(view, &backup.source) && source_copies(view, backup).iter().any(omits_related_volumes) {
-        backup.add_note(&format!("saved without the task's other volumes until {node} and all managers are upgraded"));
-    }
-    if expires_by_name(view, &backup.source) && backup.backup.as_ref().and_then(retention).is_some() {
-        backup.add_note(&format!("no snapshot expires until {node} is upgraded"));
-    }
-}
-
-/// Returns whether `node` runs an older skep version that applies backup retention by volume name and replica number only. Such a node
-/// could delete snapshots of unrelated data with the same name and number.
-pub(super) fn expires_by_name(view: &View, node: &str) -> bool {
-    view.node(node)
-        .and_then(|node| node.description.as_ref())
-        .is_some_and(|node_description| node_description.level < RECORDS_SINCE)
 }

@@ -7,16 +7,16 @@ use super::history::last_restore_ns;
 use super::phases::failed;
 use super::requests::find_target;
 use super::role::{backup_role, maintains_repositories, write_refusal};
-use super::sets::{expires_by_name, source_details};
+use super::sets::source_details;
 use super::{checks, data, verify};
 use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
-use crate::error::Error;
-use crate::model::{Blob, Node, blob_references, views};
-use crate::proto::{
+use crate::api::{
     BackupTarget, BlobKind, CheckReport, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
     VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
 };
-use crate::store::{DETAILS_SINCE, RECORDS_SINCE, View, schema_level, update};
+use crate::error::Error;
+use crate::model::{Blob, Node, blob_references};
+use crate::store::{View, update};
 
 /// For this long after a restore, scheduled backups of the volume remove no snapshot, because the operator may need another attempt.
 const RECOVERY_NS: u64 = 24 * 3600 * skep_common::duration::SECOND_NS.unsigned_abs();
@@ -100,7 +100,7 @@ impl Job {
             if let Some(snapshot) = main_snapshot.filter(|_| operation.purpose() != Check) {
                 operation.snapshot_id.clone_from(&snapshot.id);
             }
-            if operation.purpose() == Backup && schema_level(view) >= RECORDS_SINCE {
+            if operation.purpose() == Backup {
                 actions = data::record_identities(view, &operation.source, &details.identities);
             }
         } else {
@@ -125,18 +125,16 @@ fn details_with_result(view: &View, operation: &VolumeOperation, result: &Volume
             _ => {}
         }
     } else if matches!(operation.purpose(), Restore | Verify) {
-        let mut nodes = operation.working_nodes().filter_map(|id| view.node(id)?.description.as_ref());
-        let is_old_node = nodes.any(|description| description.level < DETAILS_SINCE);
-        let met_damage = result.check.is_some() || is_old_node && views::is_repository_damage(&result.error);
-        details.check = met_damage.then(CheckReport::default);
+        // The node sends a report if it has met damage.
+        details.check = result.check.is_some().then(CheckReport::default);
     }
     details
 }
 
-/// The change that stores an operation's details, if they have changed and every manager can read them.
+/// The change that stores an operation's details, if they have changed .
 pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) -> Option<StoreAction> {
     let has_changed = *view.record(id).unwrap_or(&OperationDetails::default()) != details;
-    (has_changed && schema_level(view) >= RECORDS_SINCE).then(|| view.put_record(id, details))
+    has_changed.then(|| view.put_record(id, details))
 }
 
 /// Returns the jobs that nodes must run in the current phase of a volume operation. Each job is a sequence of steps, and different jobs can
@@ -213,7 +211,7 @@ pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: Volum
         operation.is_recurring() && age_ns.is_some_and(|age_ns| age_ns < RECOVERY_NS)
     };
     match action {
-        Action::BackUp if expires_by_name(view, &operation.source) || is_in_recovery() => {
+        Action::BackUp if is_in_recovery() => {
             let own_policy = volume_step.operation.iter_mut().flat_map(|operation| &mut operation.backup);
             let other_policies = volume_step.details.iter_mut().flat_map(|details| &mut details.other_policies);
             own_policy.chain(other_policies).for_each(|policy| policy.keep = None);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use super::copies::CopyEdits;
 use super::data;
+use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
 use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, SlotState, Task, TaskState};
 use crate::orchestrator::{replace_task, shutdown_task_action};
-use crate::proto::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
 use crate::reconciler::IdSource;
 use crate::store::{ServiceSlot, View, remove, update};
 

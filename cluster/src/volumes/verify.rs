@@ -14,7 +14,7 @@ use crate::api::{
 use crate::catalog::{RestoreQuery, Snapshot};
 use crate::error::Error;
 use crate::model::{Service, Task};
-use crate::store::{RECORDS_SINCE, ServiceSlot, View, schema_level};
+use crate::store::{ServiceSlot, View};
 
 /// Validates a request to verify a backup, and returns the verification operation, which has no ID yet. `snapshot_listing` lists the
 /// snapshots in the requested backup target.
@@ -125,7 +125,7 @@ fn build_details(
 pub(super) fn scheduled_verifications(view: &View, backup_copies: &[&VolumeCopy]) -> Vec<VolumeOperation> {
     let to_verification = |(service, policy): (&Service, &BackupPolicy)| {
         let VerifySettings { command, schedule, time_zone, timeout_ns } = VerifySettings::of(&service.spec);
-        (schema_level(view) >= RECORDS_SINCE && !schedule.is_empty() && !command.is_empty()).then(|| VolumeOperation {
+        (!schedule.is_empty() && !command.is_empty()).then(|| VolumeOperation {
             backup: Some(BackupPolicy {
                 target: policy.target.clone(),
                 schedule: schedule.to_owned(),

@@ -15,7 +15,6 @@ const KEYWORDS: &str = "ADD ARG CMD COPY ENTRYPOINT ENV EXPOSE FROM HEALTHCHECK 
 
 /// A parsed Dockerfile.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Dockerfile {
     /// The frontend that a `# syntax=` directive names.
     pub syntax: Option<String>,
@@ -29,7 +28,6 @@ pub struct Dockerfile {
 
 /// One instruction, without comments and line continuations.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Instruction {
     /// The number of its first line.
     pub line: usize,

@@ -65,7 +65,7 @@ impl BuildImage {
     }
 
     /// The text of the Dockerfile, if it is a regular file on this machine.
-    pub fn read_dockerfile(&self) -> Option<String> {
+    pub(crate) fn read_dockerfile(&self) -> Option<String> {
         let context = Path::new(&self.context);
         let mut candidate_paths: Vec<PathBuf> =
             self.values("file").flat_map(|file| [PathBuf::from(file), context.join(file)]).collect();

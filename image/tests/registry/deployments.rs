@@ -18,7 +18,7 @@ fn with_image(registry: Registry) -> Registry {
 }
 
 async fn with_tls() -> Registry {
-    skep_image::install_crypto_provider();
+    skep_http::install_crypto_provider();
     let key = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private = rustls_pki_types::PrivateKeyDer::Pkcs8(key.signing_key.serialize_der().into());
     let tls =

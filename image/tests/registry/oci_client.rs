@@ -10,7 +10,7 @@ use skep_image::{NoProgress, pull, push};
 use crate::support::*;
 
 fn client(registry: &Registry) -> (Client, Reference) {
-    skep_image::install_crypto_provider();
+    skep_http::install_crypto_provider();
     let config = ClientConfig { protocol: ClientProtocol::Http, ..ClientConfig::default() };
     (config.try_into().unwrap(), format!("{}/app:latest", registry.address).parse().unwrap())
 }

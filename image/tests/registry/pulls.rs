@@ -381,7 +381,7 @@ impl axum::serve::Listener for TlsListener {
 
 #[tokio::test]
 async fn registry_certificate_is_verified_against_per_registry_ca() {
-    skep_image::install_crypto_provider();
+    skep_http::install_crypto_provider();
     let key = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private = rustls_pki_types::PrivateKeyDer::Pkcs8(key.signing_key.serialize_der().into());
     let tls = rustls::ServerConfig::builder()
@@ -432,7 +432,7 @@ async fn registry_certificate_is_verified_against_per_registry_ca() {
 
 #[tokio::test]
 async fn client_certificate_is_sent_only_to_registry_host() {
-    skep_image::install_crypto_provider();
+    skep_http::install_crypto_provider();
     let server = rcgen::generate_simple_self_signed(["127.0.0.1", "localhost"].map(str::to_owned)).unwrap();
     let client = rcgen::generate_simple_self_signed(["client".to_owned()]).unwrap();
     let mut client_roots = rustls::RootCertStore::empty();

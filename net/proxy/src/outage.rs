@@ -20,7 +20,6 @@ const CONCURRENT_PROBES: usize = 8;
 /// A route that cannot be served, because no task accepts a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RouteFailure {
     /// The route's host and path.
     pub route: String,

@@ -18,7 +18,6 @@ const SLOWEST_MEMORY: Duration = Duration::from_secs(120);
 /// The requests that a route or a task has had from this proxy. A client's own errors are in none of the counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Outcomes {
     /// The route's name or the task's ID. It may be listed more than once.
     pub subject: String,

@@ -9,7 +9,6 @@ use rustls_pki_types::CertificateDer;
 
 /// The fields that rustls-platform-verifier reads.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Roots {
     /// The root certificates.
     pub certs: Vec<CertificateDer<'static>>,

@@ -13,7 +13,6 @@ pub type OwnedRoute<'a> = (&'a ServiceRoutes, &'a Route);
 
 /// Requests that a change protects less well.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Weakening<'a> {
     /// The route that took the requests.
     pub before: OwnedRoute<'a>,

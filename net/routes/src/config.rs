@@ -57,14 +57,14 @@ pub struct Settings {
     /// The settings for running behind a CDN or load balancer.
     #[serde(skip_serializing_if = "FrontSettings::is_default")]
     pub front: FrontSettings,
-    /// Whether the leader orders the certificates of `tls=acme`. Leaders of 0.2.0 do not report it.
+    /// Whether the leader orders the certificates of `tls=acme`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_acme_on: Option<bool>,
 }
 
 /// The routes that a service declares.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "crate::wire::WireRoutes", into = "crate::wire::WireRoutes")]
+#[serde(from = "crate::previous_release::ReceivedRoutes")]
 pub struct ServiceRoutes {
     /// The service's ID.
     pub service_id: String,

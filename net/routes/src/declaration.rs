@@ -112,13 +112,8 @@ pub(crate) enum HostHeader {
 }
 
 impl Declaration {
-    /// Reads the service's routes and, if asked to, Traefik's labels.
-    pub fn parse(service: &ServiceInput<'_>, traefik_labels: bool) -> Self {
-        Self::parse_with(service, traefik_labels.then(TraefikConfig::default).as_ref())
-    }
-
     /// Reads the service's routes and, with a configuration, Traefik's labels.
-    pub fn parse_with(service: &ServiceInput<'_>, traefik: Option<&TraefikConfig>) -> Self {
+    pub fn parse(service: &ServiceInput<'_>, traefik: Option<&TraefikConfig>) -> Self {
         let stack = service.labels.get(STACK_LABEL);
         let short_name = stack.and_then(|stack| service.name.strip_prefix(stack.as_str())?.strip_prefix('_'));
         let mut declaration = Self {

@@ -21,13 +21,13 @@ mod names;
 mod options;
 mod overlap;
 mod path;
+mod previous_release;
 mod protection;
 mod resolve;
 mod route;
 mod spec;
 mod traefik;
 mod values;
-mod wire;
 
 pub use comparison::{OwnedRoute, Weakening};
 pub use condition::{Condition, RequestTest, ValueMatch};
@@ -42,7 +42,7 @@ pub use options::{
 };
 pub use path::normalize_path;
 pub use protection::Protection;
-pub use resolve::{Conflict, Context, PortUse, Problem, Resolved, resolve, resolve_remembering, resolve_with};
+pub use resolve::{Conflict, Context, PortUse, Problem, Resolved, resolve};
 pub use route::*;
 pub use spec::{RouteSpec, route_name};
 pub use traefik::{FILE_PROVIDER, TraefikConfig};

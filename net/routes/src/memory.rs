@@ -15,7 +15,6 @@ pub type Bindings = BTreeMap<String, String>;
 /// What is kept for the routes of one service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Memory {
     /// Empty while the names need no binding to keep their meanings.
     pub bindings: Bindings,
@@ -29,7 +28,6 @@ pub struct Memory {
 
 /// A protection that stays although no spec declares it any more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Hold {
     /// The protected requests.
     pub region: Matcher,

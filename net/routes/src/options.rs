@@ -110,7 +110,7 @@ pub struct Compression {
 
 impl Route {
     /// The services to which the route's middlewares send requests, each with the name of its route option.
-    pub fn helper_targets(&self) -> impl Iterator<Item = (&'static str, &Target)> {
+    pub(crate) fn helper_targets(&self) -> impl Iterator<Item = (&'static str, &Target)> {
         self.middlewares.iter().filter_map(|middleware| match middleware {
             Middleware::ForwardAuth(auth) => Some(("forward-auth", auth.target.as_ref()?)),
             Middleware::ErrorPages(pages) => Some(("error-page", pages.target.as_ref()?)),

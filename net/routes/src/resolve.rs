@@ -78,19 +78,11 @@ pub struct Problem {
     pub message: String,
 }
 
-/// Links the declarations of all services, oldest first. It compiles no regular expression.
-pub fn resolve(services: &[&Declaration]) -> Resolved {
-    resolve_with(services, &Context::default())
-}
-
-/// Builds the route table like [`resolve`], using the swarm-wide settings in `context`. Routers defined in Traefik configuration files
-/// belong to the pseudo-service [`FILE_PROVIDER`](crate::FILE_PROVIDER), which is treated as older than every real service.
-pub fn resolve_with(service_declarations: &[&Declaration], context: &Context) -> Resolved {
-    resolve_remembering(service_declarations, context, &BTreeMap::new()).0
-}
-
-/// Like [`resolve_with`], with what is kept from earlier tables for each service ID. Also returns what each service's short names mean.
-pub fn resolve_remembering(
+/// Links the declarations of all services, oldest first, into the route table. It compiles no regular expression. Routers of Traefik's
+/// files belong to the pseudo-service [`FILE_PROVIDER`](crate::FILE_PROVIDER), which counts as older than every real service.
+///
+/// `memories` has what is kept from earlier tables for each service ID. The second result is what each service's short names mean.
+pub fn resolve(
     service_declarations: &[&Declaration],
     context: &Context,
     memories: &BTreeMap<String, Memory>,

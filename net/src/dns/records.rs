@@ -64,7 +64,7 @@ impl RecordFile {
     }
 
     /// Adds an address to a name, in lower case. More than one address makes the answer shuffled.
-    pub fn add_address(&mut self, name: &str, address: impl Into<IpAddr>) {
+    pub(crate) fn add_address(&mut self, name: &str, address: impl Into<IpAddr>) {
         let address = address.into();
         let answer = self.records.entry(name.to_ascii_lowercase()).or_default();
         if !answer.addresses.contains(&address) {

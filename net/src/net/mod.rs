@@ -188,18 +188,12 @@ impl Net {
 
     /// Connects a container to its networks, or applies a change to its desired network configuration. Idempotent.
     ///
-    /// # Errors
-    /// Any error; partial changes are rolled back first.
-    pub fn connect(&self, intent: &SandboxIntent) -> Result<Sandbox> {
-        self.connect_with_route_ports(intent, &[])
-    }
-
-    /// As [`Self::connect`], and opens these TCP ports to the HTTP proxies on the ingress network. Each pair is
-    /// the port that they dial, and the different container port that it is translated to.
+    /// It opens the TCP ports in `route_ports` to the HTTP proxies on the ingress network. Each pair is the port that they dial, and the
+    /// different container port that it is translated to.
     ///
     /// # Errors
-    /// The same errors as [`Self::connect`].
-    pub fn connect_with_route_ports(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
+    /// Any error; partial changes are rolled back first.
+    pub fn connect(&self, intent: &SandboxIntent, route_ports: &[(u16, u16)]) -> Result<Sandbox> {
         let Some(uplink) = &self.uplink else {
             return outside_async_runtime(|| self.connect_in_current_netns(intent, route_ports));
         };

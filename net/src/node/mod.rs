@@ -273,12 +273,9 @@ impl Net {
     ) -> Result<AppliedNodeState> {
         let (path, record) = (self.paths.node_intent_file(), Arc::clone(&pass.record));
         let partial_plan = PartialPlan::from_state_change(&last_applied.state, &pass.state);
-        // When idle, files are rewritten in full: shims of an earlier release cannot read delta files.
+        // When idle, the file is rewritten in full.
         match &partial_plan {
-            Some(partial_plan)
-                if verified_at.is_none()
-                    && (partial_plan.changes.others.is_empty() || pass.state.has_no_old_shim()) =>
-            {
+            Some(partial_plan) if verified_at.is_none() => {
                 let length = record.intent.endpoints.len() + record.intent.services.len();
                 last_applied.file.write_changes(&path, &record, length, partial_plan.changes.clone())?;
             }
@@ -526,7 +523,7 @@ impl Net {
     }
 
     /// Reads the setup status of each swarm network, as saved by [`Net::store_network_outcomes`]: an error message, or `None` if the
-    /// network is ready. Returns `None` if there is no status file, as with an agent of an earlier release.
+    /// network is ready. Returns `None` if there is no status file.
     pub fn load_network_outcomes(&self) -> Option<BTreeMap<String, Option<String>>> {
         skep_common::files::load(&self.paths.network_outcomes_file()).ok().flatten()
     }

@@ -19,9 +19,7 @@ use crate::model::ruleset::{Value, Verdict};
 use crate::ports;
 use crate::state::{NodeRecord, SandboxRecord, State};
 
-/// The name of the nftables map from each published port with tasks on this node to its DNAT chain. Shims of older skep versions call this
-/// map `near`, and list those ports in no other map. The name deliberately differs, so that an incremental update fails on a table with
-/// that old layout.
+/// The name of the nftables map from each published port with tasks on this node to its DNAT chain.
 pub(super) const LOCAL_PORTS_MAP: &str = "near-ports";
 
 /// A service with tasks on this node.

@@ -304,13 +304,6 @@ impl State {
         self.sandboxes.values().map(Arc::as_ref)
     }
 
-    /// Whether it is certain that no container runs a shim from an older skep version. An old shim reads services only from the node's full
-    /// state file, not its delta file, and would close the ports of the services that it misses. Old versions are recognized because they
-    /// never set `SandboxRecord::first`.
-    pub(crate) fn has_no_old_shim(&self) -> bool {
-        self.sandbox_records().all(|record| record.first || record.alone)
-    }
-
     pub(crate) fn gateway_bridge(&self) -> Option<&NetworkDefinition> {
         self.networks.values().find(|network| network.name == names::GATEWAY_BRIDGE)
     }

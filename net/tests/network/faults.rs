@@ -39,7 +39,7 @@ fn connect_killed_at_any_point_is_repaired_by_next_call() {
         for iteration in 0..24_u64 {
             let mut caller = Command::new(example("connect"));
             kill_half_way(caller.args([&paths.root, &paths.run_root]).args([id(1).as_str(), ROUNDS]), iteration);
-            let sandbox = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+            let sandbox = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
             if iteration % 8 == 0 {
                 let server = Server::start(&sandbox.namespace, 80, "healed");
                 assert!(tcp_request_with_retries(None, sandbox.endpoints[0].address.addr(), 80).starts_with("healed "));
@@ -126,7 +126,7 @@ fn network_connect_works_inside_async_runtime() {
         let host = Machine::new();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
-            let sandbox = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+            let sandbox = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
             assert_eq!(sandbox.endpoints[0].address.to_string(), "172.17.0.2/16");
             host.net.disconnect(&id(1)).unwrap();
         });
@@ -143,7 +143,7 @@ fn concurrent_connects_get_distinct_addresses() {
                 .map(|number| {
                     let host = &host;
                     scope.spawn(move || {
-                        host.net.connect(&container(host, number, "bridge")).unwrap().endpoints[0].address
+                        host.net.connect(&container(host, number, "bridge"), &[]).unwrap().endpoints[0].address
                     })
                 })
                 .collect();

@@ -47,7 +47,7 @@ fn bridge_is_added_to_firewalld_trusted_zone() {
     on_a_host(|| {
         let calls = start_bus();
         let host = Machine::new();
-        let connect = |number| drop(host.net.connect(&container(&host, number, "bridge")).unwrap());
+        let connect = |number| drop(host.net.connect(&container(&host, number, "bridge"), &[]).unwrap());
         connect(1);
         assert_eq!(calls.try_iter().count(), 0, "it is not there");
         run("nft", &["add table inet firewalld; add chain inet firewalld zones"]);
@@ -121,7 +121,7 @@ fn blocking_iptables_legacy_rules_are_reported() {
 fn udp_flow_started_during_firewall_reload_gets_nat_afterwards() {
     let restorers: [fn(&Machine); 3] = [
         |host| host.net.restore_rules(),
-        |host| drop(host.net.connect(&container(host, 3, "bridge")).unwrap()),
+        |host| drop(host.net.connect(&container(host, 3, "bridge"), &[]).unwrap()),
         |host| host.net.disconnect(&common::id(2)).unwrap(),
     ];
     for restore in restorers {
@@ -130,8 +130,8 @@ fn udp_flow_started_during_firewall_reload_gets_nat_afterwards() {
             let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
             let mut intent = container(&host, 1, "bridge");
             intent.ports.push(PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(9999), 99) });
-            let container_netns = host.net.connect(&intent).unwrap().namespace;
-            host.net.connect(&container(&host, 2, "bridge")).unwrap();
+            let container_netns = host.net.connect(&intent, &[]).unwrap().namespace;
+            host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
             let stateful = "chain input { type filter hook input priority 0; ct state established accept; }";
             run("nft", &[&format!("flush ruleset; table inet filter {{ {stateful}; }}")]);
             let sending = |from, to: [u8; 4], port| in_namespace(from, || sender(to, port)).unwrap();
@@ -176,7 +176,7 @@ fn deleted_rules_links_and_addresses_are_restored_by_next_command() {
             host.net.restore_rules();
             lock.exists()
         };
-        host.net.connect(&container(&host, 2, "bridge")).unwrap();
+        host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
         assert!(!scans());
         host.net.disconnect(&common::id(2)).unwrap();
         assert!(!scans());
@@ -209,7 +209,7 @@ fn forwarding_sysctls_are_restored_after_last_container() {
             std::fs::write("/proc/sys/net/ipv4/conf/default/forwarding", of_new).unwrap();
             std::fs::write("/proc/sys/net/ipv4/conf/lo/forwarding", "1").unwrap();
             run("sh", &["-ec", "ip link add old type bridge; echo 0 >/proc/sys/net/ipv4/conf/old/forwarding"]);
-            host.net.connect(&container(&host, number, "bridge")).unwrap();
+            host.net.connect(&container(&host, number, "bridge"), &[]).unwrap();
             assert_eq!(read("ip_forward"), "1\n");
             run("sh", &["-ec", "ip link add new type bridge; ip link set old name renamed"]);
             host.net.disconnect(&common::id(number)).unwrap();
@@ -227,7 +227,7 @@ fn publishing_udp_port_keeps_outbound_flows_to_same_port() {
     on_a_host(|| {
         let host = Machine::new();
         let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
-        let container_netns = host.net.connect(&container(&host, 1, "bridge")).unwrap().namespace;
+        let container_netns = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap().namespace;
         let client = in_namespace(&container_netns, || sender([192_u8, 0, 2, 9], 53)).unwrap();
         let server = socket_in(&outside.path, 53);
         assert!(soon_echoes(&client, &server));
@@ -238,7 +238,7 @@ fn publishing_udp_port_keeps_outbound_flows_to_same_port() {
         let (_, from) = server.recv_from(&mut [0]).unwrap();
         let mut intent = container(&host, 2, "bridge");
         intent.ports.push(PortMapping { protocol: PortProtocol::Udp, ..published(None, Some(53), 53) });
-        host.net.connect(&intent).unwrap();
+        host.net.connect(&intent, &[]).unwrap();
         server.send_to(b"!", from).unwrap();
         assert_eq!(client.recv(&mut [0]).unwrap(), 1);
     });

@@ -100,14 +100,14 @@ fn isolated_or_inhibit_ipv4_bridge_has_no_host_address() {
             let web = connect_web(&host, "app", None);
             let _server = Server::start(&web.namespace, 80, "web");
             let address = web.endpoints[0].address.addr();
-            let client = host.net.connect(&container(&host, 2, "app")).unwrap();
+            let client = host.net.connect(&container(&host, 2, "app"), &[]).unwrap();
             assert!(tcp_request_with_retries(Some(&client.namespace), address, 80).starts_with("web "));
             let addresses = || run("ip", &["-4", "-o", "addr", "show", "dev", &bridge]);
             assert_eq!(addresses(), "");
             assert!(tcp_request(address, 80).is_err());
             // An address that the operator adds to the bridge is preserved.
             run("ip", &["addr", "add", "10.66.0.200/24", "dev", &bridge]);
-            host.net.connect(&container(&host, 3, "app")).unwrap();
+            host.net.connect(&container(&host, 3, "app"), &[]).unwrap();
             assert!(addresses().contains("10.66.0.200/24"), "{}", addresses());
             host.net.disconnect_dead_sandboxes(|_| false).unwrap();
             host.net.remove_network("app").unwrap();
@@ -123,7 +123,7 @@ fn isolated_ipv6_bridge_has_no_host_address() {
         let bridge = create(&host, &[("bridge.gateway_mode_ipv6", "isolated")], spec).unwrap().bridge.unwrap();
         let web = connect_web(&host, "app", None);
         let _server = Server::start_ipv6(&web.namespace, 80, "web");
-        let client = host.net.connect(&container(&host, 2, "app")).unwrap();
+        let client = host.net.connect(&container(&host, 2, "app"), &[]).unwrap();
         let address = web.endpoints[0].ipv6.as_ref().unwrap().address.addr();
         assert!(tcp_request_with_retries(Some(&client.namespace), address, 80).starts_with("web "));
         assert_eq!(run("ip", &["-6", "-o", "addr", "show", "dev", &bridge]), "");
@@ -166,7 +166,7 @@ fn host_neighbour_cache_is_updated_when_address_changes_owner() {
         let host = Machine::new();
         create(&host, &[], NetworkSpec { ipv6: Some(Ipv6Pool::default()), ..NetworkSpec::default() }).unwrap();
         // This container keeps the bridge, and so the host's neighbour entries on it.
-        host.net.connect(&container(&host, 9, "app")).unwrap();
+        host.net.connect(&container(&host, 9, "app"), &[]).unwrap();
         let bridge = host.net.networks().get("app").unwrap().bridge.unwrap();
         for family in ["ipv4", "ipv6"] {
             // The host would otherwise refresh its entries after half a minute.
@@ -179,7 +179,7 @@ fn host_neighbour_cache_is_updated_when_address_changes_owner() {
             let mut intent = container(&host, number, "app");
             intent.endpoints[0].mac = mac.map(|mac| mac.parse().unwrap());
             (intent.endpoints[0].address, intent.endpoints[0].ipv6_address) = addresses.unzip();
-            let sandbox = host.net.connect(&intent).unwrap();
+            let sandbox = host.net.connect(&intent, &[]).unwrap();
             let endpoint = &sandbox.endpoints[0];
             let (ipv4, ipv6) =
                 *addresses.insert((endpoint.address.addr(), endpoint.ipv6.as_ref().unwrap().address.addr()));

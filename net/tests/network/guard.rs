@@ -10,7 +10,7 @@ use skep_net::{Ipv6Pool, NetworkSpec, Sandbox, SandboxIntent};
 fn connect(host: &Machine, number: u32, networks: &[&str]) -> Sandbox {
     let mut intent = SandboxIntent::new(id(number), format!("c{number}"));
     intent.endpoints.extend(networks.iter().map(|network| endpoint_on(host, network)));
-    host.net.connect(&intent).unwrap()
+    host.net.connect(&intent, &[]).unwrap()
 }
 
 fn addresses(sandbox: &Sandbox) -> [IpAddr; 2] {

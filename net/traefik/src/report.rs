@@ -13,7 +13,6 @@ use crate::service::{Service, resolve};
 /// The report from [`check`] on how routing would differ if skep's HTTP proxy replaced Traefik.
 #[derive(Debug, Clone, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[non_exhaustive]
 pub struct Report {
     /// The files, arguments and variables that were read.
     pub sources: Vec<String>,
@@ -33,7 +32,6 @@ pub struct Report {
 /// A route, and whether skep would serve it.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[non_exhaustive]
 pub struct CheckedRoute {
     /// `HOST[/PATH]`, or the router's name.
     pub name: String,
@@ -46,7 +44,6 @@ pub struct CheckedRoute {
 /// One difference between how Traefik and skep's proxy would behave.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[non_exhaustive]
 pub struct Finding {
     /// How serious the difference is.
     pub severity: Severity,

@@ -82,12 +82,12 @@ impl Service {
             routes: &self.routes,
             published_targets: BTreeSet::from_iter(self.ports.iter().map(|port| port.0)).into_iter().collect(),
         };
-        Declaration::parse_with(&input, context.traefik.as_deref())
+        Declaration::parse(&input, context.traefik.as_deref())
     }
 }
 
 /// The routes of these services, which are in the order of their creation. Their names take the place of IDs.
 pub fn resolve(services: &[Service], route_context: &Context) -> Resolved {
     let declarations = Vec::from_iter(services.iter().map(|service| service.declare(route_context)));
-    skep_routes::resolve_with(&Vec::from_iter(&declarations), route_context)
+    skep_routes::resolve(&Vec::from_iter(&declarations), route_context, &Default::default()).0
 }

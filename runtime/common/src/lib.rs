@@ -38,6 +38,7 @@ pub mod parallel;
 pub mod port;
 #[cfg(target_os = "linux")]
 pub mod procfs;
+pub mod release;
 #[cfg(target_os = "linux")]
 pub mod resolv_conf;
 pub mod shell_words;

@@ -5,7 +5,7 @@
 use std::fs;
 
 /// The minimum memory limit of a container, in bytes.
-pub const MEMORY_BYTES_MIN: i64 = 6 << 20;
+pub(crate) const MEMORY_BYTES_MIN: i64 = 6 << 20;
 /// One CPU, in nano-CPUs.
 pub const NANO_CPUS_PER_CPU: i64 = 1_000_000_000;
 /// The minimum CPU limit, in nano-CPUs.

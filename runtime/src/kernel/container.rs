@@ -209,7 +209,7 @@ fn create_container(
     let init_pid = fence_pid.map_or(Some(child), fence::find_enclosed).ok_or_else(not_running_error)?;
     Ok(Created {
         init_pid,
-        init_start_time: super::start_time(init_pid).ok_or_else(not_running_error)?,
+        init_start_time: super::start_ticks(init_pid).ok_or_else(not_running_error)?,
         pty_master: init_report.terminal,
         warnings,
         memory_files,

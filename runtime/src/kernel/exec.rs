@@ -26,7 +26,7 @@ use super::lsm::Confinement;
 use super::pre_exec;
 use super::pre_exec::{Plan, setup_error};
 use super::status::{self, Message, Report, read_messages, send_message};
-use super::{harden, inherited, pty, seccomp, start_time, user};
+use super::{harden, inherited, pty, seccomp, start_ticks, user};
 use crate::kernel::sys::{self, Fork, schedule};
 
 /// The process to run, and the container to run it in.
@@ -177,7 +177,7 @@ pub(crate) fn exec_in_container(
 
 /// The error for a failed attempt to enter a container, which may have exited meanwhile.
 fn entry_error(running: RunningContainer<'_>, failure: Option<ProcessError>) -> KernelError {
-    match failure.filter(|_| start_time(running.init_pid) == Some(running.init_start_time)) {
+    match failure.filter(|_| start_ticks(running.init_pid) == Some(running.init_start_time)) {
         Some(failure) => KernelError::Process(failure),
         None => KernelError::NotRunning(running.id.to_owned()),
     }
@@ -269,7 +269,7 @@ impl ContainerHandles {
         let root = (!container.has_mount_namespace).then(open_root).transpose().map_err(|_| not_running_error())?;
         let cgroups = open_cgroups(container).map_err(|_| not_running_error())?;
         // Check after opening: if the init process is still alive now, the handles belong to the container.
-        if start_time(container.init_pid) != Some(container.init_start_time) {
+        if start_ticks(container.init_pid) != Some(container.init_start_time) {
             return Err(not_running_error());
         }
         Ok(Self { namespaces, root, cgroups })

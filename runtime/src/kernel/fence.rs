@@ -72,7 +72,7 @@ impl ExternalFence {
     pub(crate) fn spawn(timer: BorrowedFd<'_>, init_process: ProcessId, cgroup: &Paths) -> io::Result<Self> {
         let (shim_exit_reader, shim_exit_writer) = io::pipe()?;
         if let Fork::Parent(pid) = sys::fork()? {
-            let process = ProcessId { pid, start_time: super::start_time(pid).unwrap_or_default() };
+            let process = ProcessId { pid, start_time: super::start_ticks(pid).unwrap_or_default() };
             return Ok(Self { process, _lifeline: shim_exit_writer });
         }
         if detach(timer, shim_exit_reader.as_fd()).is_ok() {

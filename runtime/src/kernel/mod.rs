@@ -64,6 +64,6 @@ pub use host::check_host;
 pub use layers::Layers;
 pub use lsm::{apparmor, selinux};
 pub(crate) use mounts::{mount_stopped_container_files, open_rootfs_without_submounts};
-pub use skep_common::procfs::start_ticks as start_time;
+pub use skep_common::procfs::start_ticks;
 pub(crate) use spec::expand_devices;
 pub use sys::{share_heaps, trim_memory};

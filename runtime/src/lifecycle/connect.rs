@@ -204,7 +204,7 @@ impl Runtime {
         let ports: DnsPorts = match self.query_shim(&record.id, &Request::Names) {
             Ok(response) => serde_json::from_slice(&response).map_err(|_| Error::ShimLost(record.id.clone()))?,
             Err(Error::Refused(reason)) => {
-                // The container's shim rejected the request to serve DNS, for example because it is from an older skep version. Only warn,
+                // The container's shim rejected the request to serve DNS. Only warn,
                 // since the network change itself has succeeded.
                 tracing::warn!(container.id = %record.id, reason, "the network's DNS names will only resolve after \
                          the container is restarted");

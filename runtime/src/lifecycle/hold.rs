@@ -22,8 +22,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Hold {
     stream: UnixStream,
-    /// Whether the container's shim will notify this process when the container is thawed. False if the shim is from skep 0.2.0, or if the
-    /// user had already paused the container.
+    /// Whether the container's shim will notify this process when the container is thawed. False if the user had already
+    /// paused the container.
     pub(crate) is_tracked: bool,
     /// Ends the thread that sends the keepalives.
     _keepalives: Sender<()>,

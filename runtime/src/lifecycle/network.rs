@@ -161,13 +161,13 @@ impl Runtime {
     ) -> skep_net::Result<Sandbox> {
         let ranges = PortRanges::new(&intent.ports, record.config.request.as_ref());
         if ranges.is_empty() {
-            return self.net().connect_with_route_ports(intent, route_ports);
+            return self.net().connect(intent, route_ports);
         }
         let pick = || self.net().sandboxes().map(|sandboxes| ranges.pick(&record.id, &sandboxes));
         let mut attempt = intent.clone();
         loop {
             attempt.ports = pick()?;
-            match self.net().connect_with_route_ports(&attempt, route_ports) {
+            match self.net().connect(&attempt, route_ports) {
                 Err(skep_net::Error::PortAllocated { .. }) if pick()? != attempt.ports => {}
                 result => return result,
             }

@@ -220,7 +220,7 @@ impl Runtime {
     ///
     /// # Errors
     /// [`Error::InvalidSignal`] for an unknown signal, [`Error::NotRunning`] if the container is not running. Also fails if memory runs
-    /// out. A shim of an earlier release rejects `None` entries.
+    /// out.
     pub fn replace_files(
         &self,
         name_or_id: &str,
@@ -240,7 +240,7 @@ impl Runtime {
     /// during which the host is suspended counts.
     ///
     /// # Errors
-    /// [`Error::NotRunning`] if the container is not running, [`Error::Refused`] if its shim is of an earlier release without leases.
+    /// [`Error::NotRunning`] if the container is not running.
     pub fn lease(&self, name_or_id: &str, lease_duration: Option<Duration>) -> Result<()> {
         let until_ms = lease_duration.map(process::boot_deadline_ms);
         let id = self.resolve(name_or_id)?;
@@ -270,20 +270,16 @@ impl Runtime {
     /// its local networks cannot be removed. If the caller is killed while a `--rm` container is stopped, the next command removes it.
     ///
     /// # Errors
-    /// The container does not exist, its lock file cannot be created, or skep 0.1.0 started it with `--rm`. Also fails if one of its overlays
+    /// The container does not exist, its lock file cannot be created, or a release that is too old started it with `--rm`. Also fails if one of its overlays
     /// could not be set up, because the container would stay stopped.
     pub fn lock_for_restart(&self, name_or_id: &str) -> Result<FileLock> {
         let (record, _) = self.record(name_or_id)?;
         self.check_overlays(&record)?;
         let paths = self.container_paths(&record.id);
-        if record.config.auto_remove
-            && Launch::load_if_exists(&paths)?.is_some_and(|launch_config| !launch_config.honors_restart_lock)
-        {
-            return Err(Error::InvalidConfig(format!(
-                "cannot restart container {}: skep 0.1.0 started it with --rm, and its shim would delete it and its \
-                 anonymous volumes on the stop. Save its data, stop it and run it again",
-                record.name
-            )));
+        // Such a shim may delete the container when it stops.
+        if record.config.auto_remove && self.roots().too_old_containers().contains(&record.name) {
+            let reason = skep_common::release::too_old(&format!("container {} was started with --rm by", record.name));
+            return Err(Error::InvalidConfig(format!("{reason}. Save its data, stop it and run it again")));
         }
         FileLock::shared(&paths.restart_lock()).map_err(|error| match error.is_not_found() {
             true => Error::NoSuchContainer(record.name.clone()),

@@ -88,15 +88,9 @@ pub(crate) fn readable_log_path(config: &LogConfig, paths: &ContainerPaths) -> O
     match config.driver.as_str() {
         "none" => None,
         "" | "json-file" => Some(paths.log()),
-        "local" => Some(plain_format_log_path(paths)),
-        _ => (!is_cache_disabled()).then(|| plain_format_log_path(paths)),
+        "local" => Some(crate::migrate::plain_log_file(paths)),
+        _ => (!is_cache_disabled()).then(|| crate::migrate::plain_log_file(paths)),
     }
-}
-
-/// Earlier releases stored every driver's log at the `json-file` path; an existing log continues there.
-fn plain_format_log_path(paths: &ContainerPaths) -> PathBuf {
-    let (plain_path, legacy_path) = (paths.plain_log_file(), paths.log());
-    if !plain_path.exists() && legacy_path.exists() { legacy_path } else { plain_path }
 }
 
 /// Rejects an unknown log driver and unknown or invalid options. Does not contact the collector.

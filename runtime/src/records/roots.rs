@@ -243,11 +243,6 @@ impl ContainerPaths {
         self.run.join("launch.json")
     }
 
-    /// The file that skep's first release wrote instead of launch.json.
-    pub(crate) fn legacy_launch_file(&self) -> PathBuf {
-        self.run.join("sandbox.json")
-    }
-
     /// Locked for the duration of a restart, which keeps the stopped container from being removed.
     pub(crate) fn restart_lock(&self) -> PathBuf {
         self.directory.join("restart.lock")
@@ -303,16 +298,13 @@ impl ContainerPaths {
     /// Removes the run directory. Never descends into the mount point: anything still mounted there is the user's data.
     pub(crate) fn remove_run_directory(&self) -> Result<()> {
         files::remove_file_and_temporary(&self.launch_file())?;
-        files::remove_file_and_temporary(&self.legacy_launch_file())?;
         files::remove_file_and_temporary(&self.health_file())?;
         files::remove_file(&self.shim_socket())?;
         files::remove_file(&self.api_socket())?;
         files::remove_tree(&self.bundle())?;
         files::remove_tree(&self.libcontainer_state_dir())?;
         unmount(&self.shared_memory())?;
-        // Earlier releases created an `empty` directory as the overlay's lower directory for images without layers.
-        let empty_dir = self.run.join("empty");
-        for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &empty_dir, &self.run] {
+        for directory in [&self.rootfs(), &self.image_mount_point(), &self.shared_memory(), &self.run] {
             match std::fs::remove_dir(directory) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     return Err(Error::file_error("remove", directory)(error));

@@ -26,9 +26,8 @@ pub(crate) mod staging;
 pub(crate) mod users;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self};
 use std::io;
-use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -41,7 +40,7 @@ use crate::error::{Error, Result};
 use crate::error_chain::DisplayChain;
 use crate::files::{self, FileLock};
 use crate::kernel::filesystem::{is_mount_point, unmount_tree};
-use crate::kernel::{KernelError, copy_tree, quota, selinux};
+use crate::kernel::{KernelError, quota, selinux};
 use crate::records::config::{self, MountType};
 use crate::records::volume_options::{VolumeMountSource, volume_size_limit};
 use crate::runtime::Runtime;
@@ -119,22 +118,6 @@ impl Volumes {
             Some(name) => Ok(self.get_or_create_volume(name, labels, options, false)?.0),
             None => Ok(self.get_or_create_volume(&skep_common::names::random_id(), labels, options, true)?.0),
         }
-    }
-
-    /// Atomically creates a volume from a copy of the directory `source`, unless the volume exists. `is_anonymous` means that the volume's
-    /// name was generated.
-    ///
-    /// # Errors
-    /// [`Error::InvalidVolumeName`], [`Error::InvalidConfig`] if its path holds files that belong to no volume, or a
-    /// file cannot be copied.
-    pub fn create_copy(
-        &self,
-        name: &str,
-        labels: &BTreeMap<String, String>,
-        is_anonymous: bool,
-        source: &Path,
-    ) -> Result<Volume> {
-        self.create_filled(name, |directory| copy_volume(source, directory, labels, is_anonymous))
     }
 
     /// Atomically creates a volume from the directory that `fill` creates, unless the volume exists.
@@ -426,37 +409,12 @@ fn store_record(directory: &Path, record: &VolumeRecord) -> Result<()> {
     files::store_json(&directory.join("volume.json"), record)
 }
 
-/// Creates a complete volume, including its record, in a directory that does not exist yet.
-fn copy_volume(source: &Path, target: &Path, labels: &BTreeMap<String, String>, is_anonymous: bool) -> Result<()> {
-    fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
-    set_mode(target, 0o701)?;
-    // Take the creation time first: writes during the copy may be missed, so they must count as newer than the volume.
-    let record = VolumeRecord::new(labels, &BTreeMap::new(), is_anonymous);
-    copy_directory(source, &target.join("_data"))?;
-    store_record(target, &record)
-}
-
-/// Copies a directory to a new path, and syncs it to disk.
-fn copy_directory(source: &Path, target: &Path) -> Result<()> {
-    let open = |path: &Path| File::open(path).map_err(Error::file_error("open", path));
-    let source_dir = open(source)?;
-    fs::create_dir(target).map_err(Error::file_error("create directory", target))?;
-    let target_dir = open(target)?;
-    copy_tree::copy_directory_tree(source_dir.as_fd(), target_dir.as_fd())
-        .map_err(Error::file_error("copy", source))?;
-    if let Some(label) = selinux::shared_label() {
-        selinux::relabel_recursively(target, &label).map_err(Error::file_error("label", target))?;
-    }
-    nix::unistd::syncfs(&target_dir).map_err(|error| Error::file_error("write", target)(error.into()))
-}
-
 #[cfg(test)]
 mod operation_tests;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
 
     use super::*;
     use crate::records::roots::Roots;
@@ -502,32 +460,26 @@ mod tests {
     }
 
     #[test]
-    fn volume_copy_is_created_atomically() {
+    fn held_volume_is_created_atomically() {
         let directory = tempfile::tempdir().unwrap();
-        let at = |name: &str| directory.path().join(name);
         let volumes = volumes_below(directory.path());
-        fs::create_dir(at("theirs")).unwrap();
-        set_mode(&at("theirs"), 0o750).unwrap();
-        fs::write(at("theirs/file"), "honey").unwrap();
-        // Leftovers of two killed commands: a partial copy, and a directory without a record.
+        // Leftovers of two killed commands: a partial volume, and a directory without a record.
         let unfinished = volumes.directory().join(".copy");
         fs::create_dir_all(unfinished.join("old")).unwrap();
         fs::create_dir_all(volumes.data("comb")).unwrap();
         assert_eq!(volumes.list().unwrap(), []);
 
         let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
-        let copy = |name: &str, source: &str| volumes.create_copy(name, &labels, true, &at(source));
-        let created = copy("comb", "theirs").unwrap();
+        let create = |name: &str| volumes.create_held(name, &labels, true);
+        let created = create("comb").unwrap();
         assert_eq!((&created.labels, created.anonymous), (&labels, true));
-        assert_eq!(fs::metadata(&created.mountpoint).unwrap().mode() & 0o7777, 0o750);
-        assert_eq!(fs::read_dir(&created.mountpoint).unwrap().count(), 1);
+        assert_eq!(fs::read_dir(&created.mountpoint).unwrap().count(), 0);
         fs::write(created.mountpoint.join("file"), "wax").unwrap();
-        assert_eq!(copy("comb", "theirs").unwrap(), created);
+        assert_eq!(create("comb").unwrap(), created);
         assert_eq!(fs::read_to_string(created.mountpoint.join("file")).unwrap(), "wax");
 
-        copy("other", "nowhere").unwrap_err();
         fs::create_dir_all(volumes.data("foreign").join("kept")).unwrap();
-        let refused = copy("foreign", "theirs").unwrap_err().to_string();
+        let refused = create("foreign").unwrap_err().to_string();
         assert!(refused.contains("volume create foreign"), "{refused}");
         assert!(volumes.data("foreign").join("kept").exists() && !unfinished.exists());
         assert_eq!(volumes.list().unwrap(), [created]);

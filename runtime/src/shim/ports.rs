@@ -175,7 +175,7 @@ pub(crate) fn main(roots: &Roots, container_id: &str) -> i32 {
             if skep_net::lacks_network_admin_rights() { Ok(Vec::new()) } else { receive_listeners(&shim_socket) };
         let inherited_listeners = inherited_listeners.map_err(Error::syscall_error("take over the published ports"))?;
         let net = Net::open(NetPaths::new(&roots.root, &roots.run_root))?;
-        Ok(skep_net::lead_to_ports(net, SandboxId::new(container_id)?, inherited_listeners, shim_socket)?)
+        Ok(skep_net::run_userland_proxy(net, SandboxId::new(container_id)?, inherited_listeners, shim_socket)?)
     };
     match run_proxy() {
         Ok(()) => 0,

@@ -13,8 +13,8 @@
 //! | `w` | from the client | terminal size: rows, columns, two bytes each, big endian |
 //! | `o` | from the client | the client no longer reads the output |
 //! | `l` | from the client | the client detaches, and the input stays open |
-//! | `t` | from the client | terminate the exec's processes if it disconnects; helpers up to 0.2.0 ignore it |
-//! | `h` | from the client | keepalive of a hold; shims up to 0.2.0 ignore it |
+//! | `t` | from the client | terminate the exec's processes if it disconnects |
+//! | `h` | from the client | keepalive of a hold |
 //! | `1` `2` | to the client | standard output, standard error |
 //! | `b` | to the client | [`ExecStarted`] as JSON: the requested program is running |
 //! | `f` | to the client | [`ExecStartError`] as JSON: the requested program did not start |

@@ -37,7 +37,7 @@ fn failed_start_leaks_no_mounts_cgroups_or_processes(lab: &Lab) {
 }
 
 fn alive(pid: i32) -> bool {
-    kernel::start_time(pid).is_some()
+    kernel::start_ticks(pid).is_some()
 }
 
 fn delete_cleans_up_container_of_killed_shim(lab: &Lab) {

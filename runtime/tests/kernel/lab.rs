@@ -248,7 +248,7 @@ impl Running {
 
     pub(crate) fn started(&self) -> Started {
         wait_for("the start", || {
-            let ended = kernel::start_time(self.shim_pid()).is_none();
+            let ended = kernel::start_ticks(self.shim_pid()).is_none();
             if ended && !self.out.join("started.json").exists() {
                 panic!("the container did not start: {:?}", read_outcome(&self.out));
             }

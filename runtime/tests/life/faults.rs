@@ -414,7 +414,7 @@ fn container_being_created_is_not_cleaned_up(node: &Node) {
 fn stale_sandbox_cleanup_does_not_disconnect_a_starting_container(node: &Node) {
     let id = node.create(&node.config(&["sleep", "100"]));
     let sandbox_id = SandboxId::new(&id).unwrap();
-    node.runtime.net().connect(&SandboxIntent::new(sandbox_id.clone(), "stale")).unwrap();
+    node.runtime.net().connect(&SandboxIntent::new(sandbox_id.clone(), "stale"), &[]).unwrap();
     // Disconnects queue on this lock, but connects do not.
     let queue_file = node.runtime.roots().run_root.join("net/.leaving");
     let queue_lock = FileLock::exclusive(&queue_file).unwrap();

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub use archive::{export_tree, import_tree};
 pub use backup::{Access, CheckOptions, CheckReport, Listing, NewSnapshot, Repository, Retention, Snapshot};
 pub use error::{Error, Result};
-pub use sync::{clone_tree, receive_tree, send_tree, supports_reflinks};
+pub use sync::{clone_tree, receive_tree, send_tree};
 
 /// Lets another thread watch and cancel an operation.
 #[derive(Debug, Clone, Default)]

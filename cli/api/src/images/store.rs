@@ -233,7 +233,10 @@ pub(super) async fn remove_image(
 
 /// `POST /images/prune`
 pub(super) async fn prune_images(State(node): State<Node>, FiltersParam(filters): FiltersParam) -> Result<Json<Value>> {
-    let prune_report = run_for_request(move || node.engine.prune_images(&PruneImages { filters })).await?;
+    let (prune_report, warning) = run_for_request(move || node.engine.prune_images(&PruneImages { filters })).await?;
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
+    }
     let deleted_images = Some(prune_report.images_deleted).filter(|deleted_images| !deleted_images.is_empty());
     Ok(Json(json!({ "ImagesDeleted": deleted_images, "SpaceReclaimed": prune_report.space_reclaimed })))
 }

@@ -137,7 +137,7 @@ mod tests {
             (None, false),
         ];
         for (identity, is_let_in) in identities {
-            let client = skep_image::tls_client(std::slice::from_ref(&trusted.authorities), identity, true).unwrap();
+            let client = skep_http::tls_client(std::slice::from_ref(&trusted.authorities), identity, true).unwrap();
             let (client_end, server_end) = tokio::io::duplex(1 << 14);
             let name = ServerName::try_from("docker").unwrap();
             let connector = TlsConnector::from(Arc::new(client));
@@ -151,7 +151,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let tls_files = files(directory.path());
         let identity = Some((tls_files.certificate.as_path(), tls_files.key.as_path()));
-        let client = skep_image::tls_client(std::slice::from_ref(&tls_files.authorities), identity, true).unwrap();
+        let client = skep_http::tls_client(std::slice::from_ref(&tls_files.authorities), identity, true).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let terms = ServeOptions { tcp: TcpClients::Certified(tls_files.clone()), ..ServeOptions::default() };

@@ -61,7 +61,7 @@ async fn join_swarm(
     Body(request): Body<JoinRequest>,
 ) -> Result<()> {
     let timeout = (!params.no_check.0).then_some(JOIN_CHECK_TIMEOUT);
-    let join_result = node.engine.swarm_join_with_check(&request, &node.program, timeout).await;
+    let join_result = node.engine.swarm_join(&request, &node.program, timeout).await;
     for warning in join_result.map_err(conflict_as_unavailable)?.warnings {
         // The warning is only logged, because clients expect no response body.
         tracing::warn!(problem = warning.problem, remedy = warning.remedy, "this node has joined a swarm");

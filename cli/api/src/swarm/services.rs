@@ -175,7 +175,7 @@ async fn update_service(
     let is_rollback = params.is_rollback()?;
     let swarm = node.engine.swarm().await?;
     let update_result = if is_rollback {
-        swarm.roll_back_service_with_warnings(&id, version).await?
+        swarm.roll_back_service(&id, version).await?
     } else {
         let pull_options = registry_options(&node, &headers).await?;
         let digest_pinning = Pinning { with_previous_auth, ..digest_pinning_options(api_version, &pull_options) };
@@ -193,7 +193,7 @@ async fn update_service(
 }
 
 async fn remove_service(State(node): State<Node>, Path(id): Path<String>) -> Result<()> {
-    Ok(node.engine.swarm().await?.remove_service(&id).await?)
+    Ok(node.engine.swarm().await?.remove_service(&id).await.map(drop)?)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(super) async fn get_disk_usage(
     let type_names = params.of("type");
     let object_kinds = match type_names.is_empty() || version < Version(42) {
         true => Kind::ALL.to_vec(),
-        false => type_names.iter().map(|name| Kind::of_word(name)).collect::<Result<_, Error>>()?,
+        false => type_names.iter().map(|name| Kind::from_name(name)).collect::<Result<_, Error>>()?,
     };
     let kinds_to_measure = object_kinds.clone();
     let mut disk_usage = run_for_request(move || node.engine.disk_usage(&kinds_to_measure)).await?;

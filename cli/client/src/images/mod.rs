@@ -23,7 +23,7 @@ use self::builder::{Builder, LocalImage};
 pub use self::flags::{build_context_path, build_flags};
 use self::plan::PlannedBuild;
 pub use self::plan::{normalize_platform, require_node_platform};
-pub use self::program::stop_programs;
+pub(crate) use self::program::stop_programs;
 use self::protocol::{ClientMessage, Missing, Offer, Request};
 use crate::message;
 

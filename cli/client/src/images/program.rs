@@ -24,7 +24,7 @@ fn state() -> MutexGuard<'static, State> {
 }
 
 /// Ends running builds and exports, and lets no others start. Call it before the process exits.
-pub fn stop_programs() {
+pub(crate) fn stop_programs() {
     state().is_stopped = true;
     // The subprocesses end first, so that the builder sees a failed build and removes its containers and files.
     let subprocess_pids = descendants(&state().running);

@@ -151,7 +151,7 @@ impl Connection {
     }
 
     /// Closes the connection. On both ends, unfinished streams return an error instead of EOF.
-    pub fn close(&self, cause: &str) {
+    pub(crate) fn close(&self, cause: &str) {
         let mut connection_state = self.lock();
         connection_state.failure.get_or_insert_with(|| cause.to_owned());
         connection_state.outgoing = None;

@@ -4,8 +4,8 @@ use super::KEY;
 use crate::location::{Error, Result};
 use crate::node::{Entry, Map, Node, Value};
 
-/// The canonical spellings (hyphen or underscore) of the multi-word `x-skep` keys. `stack config` prints these spellings, because skep
-/// 0.2.0 accepts no others. Unknown keys are not normalized, so that error messages quote what the user wrote.
+/// The canonical spellings (hyphen or underscore) of the multi-word `x-skep` keys. `stack config` prints these spellings.
+/// Unknown keys are not normalized, so that error messages quote what the user wrote.
 const KEYS: &[&str] = &[
     "anti_affinity",
     "endpoint_balance",

@@ -43,7 +43,7 @@ impl Engine {
             (Ok(Some(agent_report)), _) if agent_report.loops.iter().any(|loop_status| loop_status.is_stalled) =>
                 "a loop of the agent is stalled",
             (Err(_), _) | (_, None) => "the agent does not answer",
-            (Ok(None), _) => "the agent does not report its loops; it may be of an earlier release",
+            (Ok(None), _) => "the agent does not report its loops",
             (Ok(Some(_)), _) => "no loop of the agent is stalled",
         });
         debug_dump["swarm"] = json!(info.map(|info| json!({

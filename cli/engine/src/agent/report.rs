@@ -38,7 +38,7 @@ impl Report {
         Self { version: crate::VERSION.to_owned(), loops: loop_statuses, failed_features }
     }
 
-    /// Fetches the agent's report. Returns `None` if no agent is running, or if it is from release 0.2.0, which serves no reports.
+    /// Fetches the agent's report. Returns `None` if no agent is running.
     pub(super) async fn fetch(engine: &Engine) -> io::Result<Option<Self>> {
         let mut stream = match UnixStream::connect(run_file(engine, SOCKET)).await {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {

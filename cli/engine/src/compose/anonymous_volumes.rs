@@ -11,7 +11,6 @@ use crate::error::{Error, Result};
 
 /// What a recreated container gets in place of its predecessor's anonymous volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AnonymousVolumes {
     /// The same volumes.
     #[default]

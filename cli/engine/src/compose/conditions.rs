@@ -6,7 +6,7 @@ use skep_compose::model::Condition;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Member, Tell, report_progress};
+use super::{Member, OnProgress, report_progress};
 use crate::ErrorKind;
 use crate::blocking::blocking_read;
 use crate::docker::container::State;
@@ -74,7 +74,7 @@ impl Engine {
         mut requirements: Vec<Requirement<'_>>,
         timeout: Option<Duration>,
         abandoned: &CancellationToken,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let began = Instant::now();
         loop {

@@ -31,7 +31,7 @@ use skep_compose::Project;
 pub use self::anonymous_volumes::AnonymousVolumes;
 pub use self::fingerprint::service_config_hash;
 pub use self::labels::project_from_containers;
-pub use self::request::ContainerInstance;
+pub(crate) use self::request::ContainerInstance;
 pub use self::start::Start;
 pub use self::stop::Down;
 pub use self::up::{Recreate, Up};
@@ -46,9 +46,9 @@ pub const PROJECT: &str = "com.docker.compose.project";
 /// The label of a container's service.
 pub const SERVICE: &str = "com.docker.compose.service";
 /// The label that holds a container's replica number within its service.
-pub const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
+pub(crate) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
 /// The label that says whether `compose run` created the container.
-pub const ONE_OFF: &str = "com.docker.compose.oneoff";
+pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that holds the project directory.
 pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
 /// The label that holds the Compose files, as comma-separated absolute paths.
@@ -79,9 +79,9 @@ impl fmt::Display for ProgressEvent {
 }
 
 /// A callback for progress events.
-pub type Tell<'a> = &'a (dyn Fn(ProgressEvent) + Send + Sync);
+pub type OnProgress<'a> = &'a (dyn Fn(ProgressEvent) + Send + Sync);
 
-fn report_progress(on_progress: Tell<'_>, resource_kind: &'static str, name: &str, state: &'static str) {
+fn report_progress(on_progress: OnProgress<'_>, resource_kind: &'static str, name: &str, state: &'static str) {
     on_progress(ProgressEvent { kind: resource_kind, name: name.to_owned(), state });
 }
 

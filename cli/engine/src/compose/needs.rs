@@ -6,7 +6,7 @@ use skep_compose::model::{Service, Volume};
 
 use super::networks::{may_recreate, network_create_request};
 use super::shared::{invalid_project_error, with_labels};
-use super::{PROJECT, Tell, VERSION, VOLUME, drift, report_progress};
+use super::{OnProgress, PROJECT, VERSION, VOLUME, drift, report_progress};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::docker::volume::CreateRequest;
@@ -62,7 +62,7 @@ impl Engine {
         &self,
         project: &Project,
         services: &[&str],
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         let selected_services: Vec<_> = services.iter().filter_map(|key| project.services.get(*key)).collect();
         let network_list = self.list_networks(&ListNetworks::default()).await?;

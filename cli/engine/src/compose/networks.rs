@@ -7,7 +7,7 @@ use super::fingerprint::hash_json;
 use super::needs::with_source_position;
 use super::shared::{to_network_request, with_labels};
 use super::up::Selection;
-use super::{INSTANCE_HASH, Member, NETWORK, PROJECT, Recreate, Tell, Up, VERSION, drift, report_progress};
+use super::{INSTANCE_HASH, Member, NETWORK, OnProgress, PROJECT, Recreate, Up, VERSION, drift, report_progress};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::docker::network::{CreateRequest, Network};
@@ -70,7 +70,7 @@ impl Engine {
         Selection { services, resource_users }: &Selection<'_>,
         options: &Up,
         stopped_containers: &mut Vec<Member>,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let mut running_containers = self.load_project_containers(project).await?;
         running_containers.retain(|member| !member.has_ended());

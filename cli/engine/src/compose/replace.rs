@@ -13,7 +13,7 @@ use super::request::{self, ContainerInstance, ContainerRef, ContainersByService}
 use super::shared::invalid_project_error;
 use super::stop::FailedHook;
 use super::up::replica_count;
-use super::{AnonymousVolumes, Member, Recreate, Tell, Up, containers_by_service, report_progress};
+use super::{AnonymousVolumes, Member, OnProgress, Recreate, Up, containers_by_service, report_progress};
 use crate::blocking::run_blocking;
 use crate::containers::leases::AddressTransfer;
 use crate::containers::{CreateContainer, RemoveContainer};
@@ -26,10 +26,9 @@ pub(super) struct Replacement<'a> {
     pub(super) project: &'a Project,
     pub(super) services: &'a [&'a str],
     pub(super) options: &'a Up,
-    pub(super) volumes: AnonymousVolumes,
     /// The project's containers before the changes.
     pub(super) existing: &'a [Member],
-    pub(super) progress: Tell<'a>,
+    pub(super) progress: OnProgress<'a>,
 }
 
 /// The outcome of the first step.
@@ -163,7 +162,7 @@ impl<'a> Replacement<'a> {
         let retired = prepared.lock().await.retired.clone();
         let retired_ids: Vec<String> = retired.iter().map(|member| member.container.id.clone()).collect();
         let inherits_from =
-            replaces.filter(|_| self.volumes == AnonymousVolumes::Inherit).map(|old| old.container.id.clone());
+            replaces.filter(|_| self.options.volumes == AnonymousVolumes::Inherit).map(|old| old.container.id.clone());
         let engine = self.engine.clone();
         let (mut request, transfers) = run_blocking(move || {
             let transfers = engine.defer_held_addresses(&retired_ids, &mut request)?;

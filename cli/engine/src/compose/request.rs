@@ -62,7 +62,7 @@ pub(super) struct ContainerRef {
 
 /// Identifies one of a service's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContainerInstance {
+pub(crate) enum ContainerInstance {
     /// A replica that `up` creates, numbered from 1.
     Number(u64),
     /// A one-off container that `run` creates.

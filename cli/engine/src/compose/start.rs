@@ -12,14 +12,13 @@ use super::graph::{Order, finish_all, visit_services};
 use super::inline_files::collect_inline_secret_files;
 use super::replicas::replicas;
 use super::shared::desired_replica_count;
-use super::{Member, Tell, report_progress, service_keys};
+use super::{Member, OnProgress, report_progress, service_keys};
 use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 
 /// Options for starting a project's containers.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Start {
     /// Afterwards, wait until all containers stay up and are healthy, or have completed if a service waits for that.
     pub waits: bool,
@@ -48,7 +47,7 @@ struct Startup<'a> {
     options: &'a Start,
     /// Also cancelled by the first failure, so that the command does not hang in an unrelated wait.
     abandoned: CancellationToken,
-    progress: Tell<'a>,
+    progress: OnProgress<'a>,
 }
 
 fn post_start_hooks<'a>(project: &'a Project, service: &str) -> &'a [Hook] {
@@ -60,7 +59,12 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::restart_members`].
-    pub async fn start_members(&self, project: &Project, containers: &[&Member], on_progress: Tell<'_>) -> Result<()> {
+    pub(crate) async fn start_members(
+        &self,
+        project: &Project,
+        containers: &[&Member],
+        on_progress: OnProgress<'_>,
+    ) -> Result<()> {
         Startup::new(self, project, containers, &Start::default(), on_progress).run(Turn::Resume).await
     }
 
@@ -74,7 +78,7 @@ impl Engine {
         project: &Project,
         containers: &[&Member],
         timeout: Option<i64>,
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         Startup::new(self, project, containers, &Start::default(), on_progress).run(Turn::Restart(timeout)).await
     }
@@ -83,7 +87,7 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::start_services`], or a service waits for one that has no container.
-    pub async fn compose_start(&self, project: &Project, services: &[&str], on_progress: Tell<'_>) -> Result<()> {
+    pub async fn compose_start(&self, project: &Project, services: &[&str], on_progress: OnProgress<'_>) -> Result<()> {
         let containers = self.load_service_containers(project, services).await?;
         for (key, service) in project.services.iter().filter(|(key, _)| services.contains(&key.as_str())) {
             for (name, dependency) in &service.depends_on {
@@ -107,7 +111,7 @@ impl Engine {
         project: &Project,
         containers: &[Member],
         options: &Start,
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         let containers: Vec<&Member> = containers.iter().collect();
         let startup = Startup::new(self, project, &containers, options, on_progress);
@@ -124,7 +128,7 @@ impl Engine {
         project: &Project,
         service: &str,
         containers: &[Member],
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         let containers: Vec<&Member> = containers.iter().collect();
         Startup::new(self, project, &containers, &Start::default(), on_progress)
@@ -142,7 +146,7 @@ impl Engine {
         project: &Project,
         service: &str,
         container_id: &str,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let hooks = post_start_hooks(project, service);
         let Err(error) = self.run_container_hooks(container_id, "post_start", hooks).await else { return Ok(()) };
@@ -163,7 +167,7 @@ impl<'a> Startup<'a> {
         project: &'a Project,
         containers: &'a [&'a Member],
         options: &'a Start,
-        progress: Tell<'a>,
+        progress: OnProgress<'a>,
     ) -> Self {
         Self { engine, project, containers, options, abandoned: options.interrupt.child_token(), progress }
     }

@@ -8,7 +8,7 @@ use skep_runtime::StopOptions;
 use super::graph::{Order, finish_all, visit_services};
 use super::labels::is_from_labels;
 use super::needs::service_mounts_volume;
-use super::{Member, PROJECT, Tell, report_progress, service_keys};
+use super::{Member, OnProgress, PROJECT, report_progress, service_keys};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
 use crate::containers::RemoveContainer;
@@ -41,25 +41,17 @@ pub(super) enum FailedHook {
 
 impl Engine {
     /// Removes the containers and networks of a project's enabled services and, on request, their volumes. For a project from
-    /// [`super::project_from_containers`], these are all networks and volumes with the project's label.
+    /// [`super::project_from_containers`], these are all networks and volumes with the project's label. If `services` is not empty, it
+    /// removes only their containers, and the networks and volumes that the files give them.
     ///
     /// # Errors
     /// A resource cannot be removed. The remaining resources are left in place, and a retry continues with them.
-    pub async fn compose_down(&self, project: &Project, options: &Down, on_progress: Tell<'_>) -> Result<()> {
-        self.compose_down_services(project, &[], options, on_progress).await
-    }
-
-    /// Like [`Self::compose_down`], but if `services` is not empty, it removes only their containers, and the networks and volumes that
-    /// the files give them.
-    ///
-    /// # Errors
-    /// Same errors as [`Self::compose_down`].
-    pub async fn compose_down_services(
+    pub async fn compose_down(
         &self,
         project: &Project,
         services: &[String],
         options: &Down,
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         let scope = Scope { project, services };
         let containers = self.load_project_containers(project).await?;
@@ -98,7 +90,7 @@ impl Engine {
         project: &Project,
         containers: &[&Member],
         timeout: Option<i64>,
-        on_progress: Tell<'_>,
+        on_progress: OnProgress<'_>,
     ) -> Result<()> {
         self.stop_containers(project, containers, timeout, FailedHook::Fails, on_progress).await
     }
@@ -109,7 +101,7 @@ impl Engine {
         containers: &[&Member],
         timeout: Option<i64>,
         failed_hook: FailedHook,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         visit_services(project, &service_keys(project, containers), Order::DependentsFirst, |key| {
             let active = containers.iter().filter(|member| member.service == key && !member.has_ended());
@@ -128,7 +120,7 @@ impl Engine {
         member: &Member,
         timeout: Option<i64>,
         failed_hook: FailedHook,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let service = project.services.get(&member.service).filter(|_| member.is_running());
         match (self.run_pre_stop_hooks(member.name(), service, timeout).await, failed_hook) {
@@ -153,7 +145,7 @@ impl Engine {
     ///
     /// # Errors
     /// A container cannot be killed.
-    pub async fn kill_members(&self, members: &[&Member], signal: &str, progress: Tell<'_>) -> Result<()> {
+    pub async fn kill_members(&self, members: &[&Member], signal: &str, progress: OnProgress<'_>) -> Result<()> {
         let kill_futures = members.iter().map(async |member| {
             let (engine, id, signal) = (self.clone(), member.container.id.clone(), signal.to_owned());
             match run_blocking(move || engine.kill_container(&id, &signal)).await {
@@ -176,7 +168,7 @@ impl Engine {
         _project: &Project,
         member: &Member,
         options: RemoveContainer,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         match self.remove_container(&member.container.id, options).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -185,7 +177,7 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_project_images(&self, images: &[String], on_progress: Tell<'_>) -> Result<()> {
+    async fn remove_project_images(&self, images: &[String], on_progress: OnProgress<'_>) -> Result<()> {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
             let remove_image = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
@@ -198,7 +190,7 @@ impl Engine {
         Ok(())
     }
 
-    async fn remove_project_volumes(&self, scope: &Scope<'_>, on_progress: Tell<'_>) -> Result<()> {
+    async fn remove_project_volumes(&self, scope: &Scope<'_>, on_progress: OnProgress<'_>) -> Result<()> {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", scope.project.name));
         let engine = self.clone();
@@ -256,7 +248,7 @@ fn report_resource_removal(
     result: Result<()>,
     resource_kind: &'static str,
     name: &str,
-    on_progress: Tell<'_>,
+    on_progress: OnProgress<'_>,
 ) -> Result<()> {
     let status_message = match result {
         Err(error) if matches!(error.kind(), ErrorKind::InUse | ErrorKind::Conflict) => "Resource is still in use",

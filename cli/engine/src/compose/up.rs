@@ -11,7 +11,7 @@ use super::inline_files::collect_inline_secret_files;
 use super::replace::Replacement;
 use super::replicas::replicas;
 use super::shared::{desired_replica_count, invalid_project_error};
-use super::{AnonymousVolumes, Member, Start, Tell, report_progress, request};
+use super::{AnonymousVolumes, Member, OnProgress, Start, report_progress, request};
 use crate::blocking::run_blocking;
 use crate::containers::CreateContainer;
 use crate::docker::create::CreateResponse;
@@ -36,17 +36,15 @@ pub struct Up {
     /// The services to start; empty means all.
     pub services: Vec<String>,
     /// Do not start dependencies (`--no-deps`).
-    pub is_alone: bool,
+    pub no_deps: bool,
     /// Which containers are recreated.
     pub recreate: Recreate,
     /// Replica counts by service, overriding the Compose file.
     pub scale: BTreeMap<String, u64>,
     /// Remove the containers of services that are not in the Compose file, and the ended ones of `compose run`.
     pub remove_orphans: bool,
-    /// Create the containers without starting them.
-    pub is_only_made: bool,
-    /// Wait until containers are healthy, or running if they have no health check.
-    pub waits: bool,
+    /// What a recreated container gets in place of its anonymous volumes.
+    pub volumes: AnonymousVolumes,
     /// Seconds until stopping containers are killed; `None` uses each container's own timeout.
     pub timeout: Option<i64>,
 }
@@ -78,21 +76,6 @@ impl Engine {
         Ok(warnings.iter().map(Warning::to_string).chain(self.project_drift_warnings(project)?).collect())
     }
 
-    /// [`Self::compose_create`], followed by [`Self::start_services`]. Returns the containers of the selected services.
-    ///
-    /// # Errors
-    /// The errors of both.
-    pub async fn compose_up(&self, project: &Project, options: &Up, on_progress: Tell<'_>) -> Result<Vec<Member>> {
-        let containers = self.compose_create(project, options, AnonymousVolumes::Inherit, on_progress).await?;
-        if options.is_only_made {
-            return Ok(containers);
-        }
-        let start = Start { waits: options.waits, ..Start::default() };
-        self.start_services(project, &containers, &start, on_progress).await?;
-        let services: Vec<&str> = containers.iter().map(|member| member.service.as_str()).collect();
-        self.load_service_containers(project, &services).await
-    }
-
     /// Creates and replaces networks, volumes and containers so that they match the project's files, using local images. Returns the
     /// containers of the selected services, of which it starts none.
     ///
@@ -103,14 +86,13 @@ impl Engine {
         &self,
         project: &Project,
         options: &Up,
-        volumes: AnonymousVolumes,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<Vec<Member>> {
-        let selection = Selection::new(project, &options.services, !options.is_alone)?;
+        let selection = Selection::new(project, &options.services, !options.no_deps)?;
         if let Some(name) = options.scale.keys().find(|name| !selection.resource_users.contains(&name.as_str())) {
             return Err(Error::bad_argument(format!("cannot scale {name}: no such service among the selected ones")));
         }
-        self.create_selection(project, &selection, options, volumes, progress).await
+        self.create_selection(project, &selection, options, progress).await
     }
 
     async fn create_selection(
@@ -118,8 +100,7 @@ impl Engine {
         project: &Project,
         selection: &Selection<'_>,
         options: &Up,
-        volumes: AnonymousVolumes,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<Vec<Member>> {
         let services = &selection.services;
         let _lock = self.lock_project(project).await?;
@@ -128,8 +109,7 @@ impl Engine {
         let mut stopped = Vec::new();
         let result = self.recreate_changed_networks(project, selection, options, &mut stopped, progress).await;
         let existing = self.load_project_containers(project).await?;
-        let replacement =
-            Replacement { engine: self, project, services, options, volumes, existing: &existing, progress };
+        let replacement = Replacement { engine: self, project, services, options, existing: &existing, progress };
         let prepared = match result {
             Ok(()) => replacement.prepare(&mut stopped).await,
             Err(error) => Err(error),
@@ -144,7 +124,7 @@ impl Engine {
     }
 
     /// Starts those of `containers` that have stopped.
-    async fn start_again(&self, project: &Project, containers: &[Member], progress: Tell<'_>) -> Result<()> {
+    async fn start_again(&self, project: &Project, containers: &[Member], progress: OnProgress<'_>) -> Result<()> {
         let current = self.load_project_containers(project).await?;
         let was_stopped =
             |member: &&Member| member.has_ended() && containers.iter().any(|it| it.container.id == member.container.id);
@@ -181,12 +161,11 @@ impl Engine {
         project: &Project,
         service: &str,
         no_deps: bool,
-        progress: Tell<'_>,
+        progress: OnProgress<'_>,
     ) -> Result<()> {
         let mut selection = Selection::new(project, &[service.to_owned()], !no_deps)?;
         selection.services.retain(|key| *key != service);
-        let containers =
-            self.create_selection(project, &selection, &Up::default(), AnonymousVolumes::Inherit, progress).await?;
+        let containers = self.create_selection(project, &selection, &Up::default(), progress).await?;
         self.start_services(project, &containers, &Start::default(), progress).await?;
         self.wait_for_dependencies(project, service, &containers, progress).await
     }

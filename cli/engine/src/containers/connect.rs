@@ -131,7 +131,7 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::disconnect_network`].
-    pub fn begin_disconnection(&self, network: &str, request: &DisconnectRequest) -> Result<Vec<Lease>> {
+    pub(crate) fn begin_disconnection(&self, network: &str, request: &DisconnectRequest) -> Result<Vec<Lease>> {
         let runtime = self.runtime()?;
         let (record, state) = runtime.record(&request.container)?;
         let network = if network == "default" { "bridge" } else { network };

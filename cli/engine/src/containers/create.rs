@@ -30,15 +30,15 @@ pub struct CreateContainer {
 }
 
 /// The result of the blocking part of creating a container.
-pub enum CreateProgress {
+pub(crate) enum CreateProgress {
     /// The container was created.
     Made(CreateResponse),
-    /// The container first needs an address lease from the swarm: call [`Engine::finish_container_creation`].
+    /// The container first needs an address lease from the swarm: call `Engine::finish_container_creation`.
     OnOverlays(Box<PendingContainer>),
 }
 
 /// A container that still needs an address lease from the swarm.
-pub struct PendingContainer {
+pub(crate) struct PendingContainer {
     runtime: Runtime,
     read: config::ParsedConfig,
     /// Indexes of the endpoints that are on swarm networks.
@@ -72,7 +72,7 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::create_container`].
-    pub fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
+    pub(crate) fn begin_container_creation(&self, request: &CreateContainer) -> Result<CreateProgress> {
         let runtime = self.runtime()?;
         let mut parsed_request = parse_container_request(request)?;
         let image = runtime.images().resolve(&request.body.config.image)?;
@@ -105,7 +105,10 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::create_container`].
-    pub async fn finish_container_creation(&self, pending_container: PendingContainer) -> Result<CreateResponse> {
+    pub(crate) async fn finish_container_creation(
+        &self,
+        pending_container: PendingContainer,
+    ) -> Result<CreateResponse> {
         let PendingContainer { runtime, read: mut parsed_request, overlays: overlay_indexes } = pending_container;
         let leases = self.acquire_address_leases(&runtime, &mut parsed_request.config, &overlay_indexes).await?;
         match run_blocking(move || Ok(runtime.create(&parsed_request.config)?)).await {

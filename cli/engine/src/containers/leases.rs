@@ -219,7 +219,7 @@ impl Engine {
     }
 
     /// Releases leases. If the swarm is unreachable, the agent releases them later.
-    pub async fn release_address_leases(&self, leases: &[Lease]) {
+    pub(crate) async fn release_address_leases(&self, leases: &[Lease]) {
         if leases.is_empty() {
             return;
         }
@@ -297,7 +297,7 @@ async fn wait_for_network(
     loop {
         // A network is recorded before it is created, and even if creation fails.
         let (is_network_recorded, now) = (is_recorded()?, tokio::time::Instant::now());
-        // An agent from before 0.1.0 writes no status file, so its record has to suffice.
+        // Without a status file, the record has to suffice.
         let setup_outcome = net.load_network_outcomes().map_or(Some(None), |mut outcomes| outcomes.remove(network));
         let mut has_timed_out = || now > *waiting_since.get_or_insert(now) + retry_timeout;
         match setup_outcome {

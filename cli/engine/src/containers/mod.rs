@@ -18,7 +18,8 @@ pub mod status;
 pub mod update;
 
 pub use crate::convert::container::{limits, mounts};
-pub use create::{CreateContainer, CreateProgress, PendingContainer};
+pub use create::CreateContainer;
+pub(crate) use create::CreateProgress;
 pub use list::ListContainers;
 pub use prune::{PruneContainers, PrunedContainers};
 pub use remove::RemoveContainer;

@@ -41,7 +41,7 @@ impl Engine {
     }
 
     /// The blocking form of [`Self::remove_container`], for callers without an async runtime. Returns the container's
-    /// leases, to be passed to [`Self::release_address_leases`].
+    /// leases, to be passed to `release_address_leases`.
     ///
     /// # Errors
     /// Same errors as [`Self::remove_container`].

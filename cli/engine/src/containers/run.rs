@@ -44,7 +44,7 @@ impl Engine {
         })
     }
 
-    /// [`Self::release_address_leases`] for a caller outside an async runtime.
+    /// `release_address_leases` for a caller outside an async runtime.
     ///
     /// # Errors
     /// The async runtime cannot be started.

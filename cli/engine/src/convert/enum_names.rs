@@ -19,7 +19,7 @@ pub(crate) trait EnumName: Sized + Copy + 'static {
     fn word(self) -> &'static str;
 
     /// Parses a Docker name into the enum variant.
-    fn of_word(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, variant_name)| *variant_name == name).map(|(value, _)| *value)
     }
 }
@@ -146,7 +146,7 @@ words! {
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`] for an unknown availability.
 pub(crate) fn parse_availability(text: &str) -> Result<NodeAvailability> {
-    NodeAvailability::of_word(&text.to_ascii_lowercase()).ok_or_else(|| {
+    NodeAvailability::from_name(&text.to_ascii_lowercase()).ok_or_else(|| {
         Error::bad_argument(format!("invalid availability {text:?}, only active, pause, and drain are supported"))
     })
 }
@@ -158,9 +158,9 @@ mod tests {
     #[test]
     fn task_state_round_trips_through_docker_name() {
         for (state, name) in TaskState::ALL {
-            assert_eq!(TaskState::of_word(name), Some(*state));
+            assert_eq!(TaskState::from_name(name), Some(*state));
             assert_eq!(state.word(), *name);
         }
-        assert_eq!(PublishMode::of_word("nowhere"), None);
+        assert_eq!(PublishMode::from_name("nowhere"), None);
     }
 }

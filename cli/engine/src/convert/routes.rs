@@ -50,7 +50,12 @@ pub(crate) fn resolve_own_routes(spec: &ServiceSpec, traefik_labels: bool) -> Re
         routes: spec.routes.as_deref().unwrap_or_default(),
         published_targets: tcp_ports.filter_map(|port| port.target_port?.try_into().ok()).collect(),
     };
-    skep_routes::resolve(&[&Declaration::parse(&input, traefik_labels)])
+    skep_routes::resolve(
+        &[&Declaration::parse(&input, traefik_labels.then(Default::default).as_ref())],
+        &Default::default(),
+        &Default::default(),
+    )
+    .0
 }
 
 /// Applies the settings that `proxy_update` has; the managers validate them. The defaults are stored as `None`, which older

@@ -40,7 +40,7 @@ impl Engine {
         }
         let Some(Status { member: Some(member), error, .. }) = Status::load(self) else {
             return Ok(vec![Finding::new(
-                "cannot check the swarm's ports in the firewall: the agent is stopped, locked or an older version",
+                "cannot check the swarm's ports in the firewall: the agent is stopped or locked",
                 "run `systemctl restart skep-agent`, or `skep swarm unlock`",
             )]);
         };

@@ -45,7 +45,7 @@ pub(super) fn decompress_bzip2_or_xz<'a>(archive: impl Read + 'a) -> io::Result<
 ///
 /// # Errors
 /// The archive cannot be read.
-pub fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn decompress_archive<'a>(archive: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     Ok(decompress_if_compressed(archive)?.0)
 }
 
@@ -55,7 +55,7 @@ pub(super) fn decompress_if_compressed<'a>(archive: impl Read + 'a) -> io::Resul
     Ok((decoder(compression, archive)?, compression.is_some()))
 }
 
-/// Like [`decompress_archive`], but verifies a compressed archive before it returns any of its data, so that damaged files replace
+/// Like `decompress_archive`, but verifies a compressed archive before it returns any of its data, so that damaged files replace
 /// nothing. The compressed archive is kept in an unnamed file in `spool_dir` meanwhile.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use skep_common::names::natural_order;
 use tokio::time::timeout;
 
 use super::log_archive::{LogArchiveReport, LogArchiveRequest};
-use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
+use super::messages::{NodeDiskUsage, NodePrune, PruneSelection, Request};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::Node;
@@ -70,21 +70,7 @@ impl Swarm {
     ///
     /// # Errors
     /// A filter is invalid, or the nodes or services cannot be listed. In these cases nothing has been removed.
-    pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<PruneReport>>> {
-        let node_results = self.prune_all_nodes_with_notes(selection).await?.into_iter();
-        let to_report = |node_result: NodeResult<NodePrune>| NodeResult {
-            node_id: node_result.node_id,
-            hostname: node_result.hostname,
-            result: node_result.result.map(|node_prune| node_prune.report),
-        };
-        Ok(node_results.map(to_report).collect())
-    }
-
-    /// Prunes like [`Self::prune_all_nodes`], and also reports the volumes that were not removed.
-    ///
-    /// # Errors
-    /// As [`Self::prune_all_nodes`].
-    pub async fn prune_all_nodes_with_notes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<NodePrune>>> {
+    pub async fn prune_all_nodes(&self, selection: PruneSelection) -> Result<Vec<NodeResult<NodePrune>>> {
         let selection = &selection.normalize()?;
         let mounted_volumes = &match selection.volumes {
             Some(_) => self.list_mounted_volume_names().await?,
@@ -147,13 +133,6 @@ impl Swarm {
             Error::new(ErrorKind::Timeout, format!("no answer within {} s; it may still be working", limit.as_secs()))
         })?;
         let response = response.map_err(|error| match error.kind() {
-            // Release 0.2.0 has no status code for an unknown request, so match the error message.
-            _ if error.to_string().contains("the node does not understand the request") => {
-                Error::new(ErrorKind::NotSupported, "its version is too old for this command: upgrade it")
-            }
-            ErrorKind::NotSupported => {
-                Error::new(ErrorKind::NotSupported, "its version is too old: upgrade it, or run the command there")
-            }
             ErrorKind::Unavailable => Error::from(error).because("cannot reach it on port 7946/tcp"),
             _ => error.into(),
         })?;

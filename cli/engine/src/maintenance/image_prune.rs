@@ -15,27 +15,16 @@ use crate::images::{PruneImages, PrunedImages};
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Engine {
-    /// Removes images that no container uses. In a swarm, it keeps those of the services and of the stacks' recent releases.
+    /// Removes images that no container uses. In a swarm, it keeps those of the services and of the stacks' recent releases. Also returns
+    /// a warning if the managers could not say which those are.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter.
-    pub fn prune_images(&self, request: &PruneImages) -> Result<PrunedImages> {
-        let (pruned_images, warning) = self.prune_images_with_warning(request)?;
-        if let Some(warning) = warning {
-            tracing::warn!("{warning}");
-        }
-        Ok(pruned_images)
-    }
-
-    /// As [`Self::prune_images`], with a warning if the managers could not say which images to keep.
-    ///
-    /// # Errors
-    /// As [`Self::prune_images`].
-    pub fn prune_images_with_warning(&self, request: &PruneImages) -> Result<(PrunedImages, Option<String>)> {
+    pub fn prune_images(&self, request: &PruneImages) -> Result<(PrunedImages, Option<String>)> {
         request.all()?;
         let (names, warning) = match self.is_in_swarm().then(|| self.fetch_release_images()) {
             Some(Ok(names)) => (names, None),
-            Some(Err(error)) if error.kind() != ErrorKind::NotSupported => {
+            Some(Err(error)) => {
                 let warning = format!(
                     "cannot ask which images stack releases need, so all deployed images that did not come from a \
                      registry are kept: {}",
@@ -43,7 +32,7 @@ impl Engine {
                 );
                 (self.list_locally_pinned_images()?, Some(warning))
             }
-            _ => (Vec::new(), None),
+            None => (Vec::new(), None),
         };
         let protected_images = ServiceImages::parse(&names);
         let prune_result = match names.is_empty() {

@@ -14,7 +14,6 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// An operation on a node's log archive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-#[non_exhaustive]
 pub enum LogArchiveRequest {
     /// Lists the archive without changing it.
     List,
@@ -33,7 +32,6 @@ pub enum LogArchiveRequest {
 
 /// A node's log archive after an operation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogArchiveReport {
     /// The log archive's current age and size limits.
     pub limits: LogArchiveLimits,

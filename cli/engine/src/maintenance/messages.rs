@@ -104,7 +104,6 @@ pub struct PruneReport {
 
 /// What a prune removed and kept on one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodePrune {
     /// The objects that the prune removed.
     #[serde(flatten)]

@@ -56,15 +56,6 @@ pub struct Migration {
 }
 
 impl Engine {
-    /// Plans the migration of the objects in `docker` to this node. It changes nothing, but remembers what Docker runs, because
-    /// [`MigrationOptions::start`] starts nothing else.
-    ///
-    /// # Errors
-    /// Docker or this node cannot be queried.
-    pub async fn plan_migration(&self, docker: &Docker, options: &MigrationOptions) -> Result<Plan> {
-        self.plan(DockerInventory::read(&docker.fetch_inventory().await?)?, options, false).await
-    }
-
     /// Plans a preparation, while dockerd runs. Unless it is a dry run, it saves the inventory and the secrets for the switch.
     ///
     /// # Errors

@@ -164,7 +164,7 @@ fn matches_filters(network: &Network, filters: &Filters, names: &Names) -> bool 
     filters.any_value_matches("driver", |driver| driver == network.driver)
         && filters.any_value_matches("id", |id| network.id.starts_with(id))
         && (names.has(&network.name)
-            || filters.any_value_matches("name", |name| network.name == skep_net::name_of_network(name)))
+            || filters.any_value_matches("name", |name| network.name == skep_net::canonical_network_name(name)))
         && filters.any_value_matches("scope", |scope| scope == network.scope)
         && filters.any_value_matches("type", |network_type| (network_type == "builtin") == is_builtin(network))
         && filters.all_labels_match("label", &labels)

@@ -12,7 +12,7 @@ impl Engine {
     ///
     /// # Errors
     /// The caller is not root, or the control sockets cannot be used.
-    pub fn stop_proxy(&self) -> Result<()> {
+    pub(crate) fn stop_proxy(&self) -> Result<()> {
         self.require_root()?;
         let run_root = &self.roots().run_root;
         skep_worker::proxy::kill_all(run_root).map_err(Error::file("stop the proxy of", run_root))

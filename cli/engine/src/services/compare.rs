@@ -118,10 +118,16 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid name.
-    pub(crate) async fn resolve_pinned_image(&self, name: &str, pull_options: &PullOptions) -> Result<PinnedImage> {
+    pub(crate) async fn resolve_pinned_image(
+        &self,
+        name: &str,
+        pull_options: &PullOptions,
+        is_strict: bool,
+    ) -> Result<PinnedImage> {
         let container = api::ContainerSpec { image: name.to_owned(), ..api::ContainerSpec::default() };
         let mut task = api::TaskSpec { container: Some(container), ..api::TaskSpec::default() };
-        let warning = self.pin_service_image(&mut task, pull_options, Pinning::default()).await?;
+        let warning =
+            self.pin_service_image(&mut task, pull_options, Pinning { is_strict, ..Pinning::default() }).await?;
         let to_docker_platform = |platform: api::Platform| docker::Platform {
             architecture: Some(platform.architecture),
             os: Some(platform.os),

@@ -32,7 +32,7 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
 }
 
 /// Removes the settings that Docker's daemon accepts and ignores. Returns warnings.
-pub fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
+pub(crate) fn drop_ignored_settings(spec: &mut ServiceSpec) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(placement) = &mut spec.task_template.placement {
         let is_global = spec.mode.global.is_some() || spec.mode.global_job.is_some();

@@ -144,7 +144,7 @@ impl DrainWatch {
         let mut remaining_work = Remaining::default();
         for service in &snapshot.services {
             let mut tasks = by_service.get(service.id.as_str()).cloned().unwrap_or_default();
-            tasks.sort_by_key(|task| task.made_at_version);
+            tasks.sort_by_key(|task| task.created_at_version);
             self.assess_service(service, &tasks, &mut remaining_work);
         }
         // Do not wait for tasks to stop on a node that is down, because it reports nothing and the swarm has given up on its tasks.

@@ -27,6 +27,9 @@ pub struct Pinning {
     pub with_auth: bool,
     /// If the caller sends no credentials, an updated service reuses those of its previous specification.
     pub with_previous_auth: bool,
+    /// An image fails the change if its registry refuses the look-up, and no node has a copy that needs no registry. Otherwise that is
+    /// a warning.
+    pub is_strict: bool,
 }
 
 /// The timeout for checking credentials against a registry.
@@ -68,7 +71,7 @@ impl Swarm {
     /// returns Docker's warning; each node then resolves the tag itself.
     ///
     /// # Errors
-    /// The image name is invalid, the credentials cannot be read, or as [`Swarm::with_strict_images`] describes.
+    /// The image name is invalid, the credentials cannot be read, or as [`Pinning::is_strict`] describes.
     pub(super) async fn pin_service_image(
         &self,
         task: &mut TaskSpec,
@@ -98,12 +101,12 @@ impl Swarm {
                 let has_no_registry =
                     reference.digest().is_some() || error.is_not_found() || reference.domain() == "docker.io";
                 if let Some(refusal) =
-                    refusal.as_ref().filter(|_| self.requires_lookups && !(copy.is_some() && has_no_registry))
+                    refusal.as_ref().filter(|_| pinning.is_strict && !(copy.is_some() && has_no_registry))
                 {
                     return Err(Error::new(error.kind(), refusal));
                 }
                 let refusal = refusal.filter(|_| copy.is_none() || !has_no_registry);
-                if self.requires_lookups && copy.is_none() {
+                if pinning.is_strict && copy.is_none() {
                     let remedy = "Try again later, load the image on a manager, or skip the look-up with `--resolve-image` or \
                                   `--no-resolve-image`";
                     return Err(Error::new(
@@ -219,7 +222,7 @@ impl Swarm {
         Ok(pinned_references)
     }
 
-    /// Advertises a local image to the other nodes. `None` if it is not local, or the leader runs an earlier release.
+    /// Advertises a local image to the other nodes. `None` if it is not local.
     async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
         let image_lookup = run_blocking(move || {

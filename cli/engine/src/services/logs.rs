@@ -9,7 +9,6 @@ use skep_cluster::api::{LogMessage, LogSearch, ServiceLogsRequest, ServiceLogsRe
 use skep_cluster::client::{Answers, Client};
 use skep_runtime::{LogPattern, LogStream};
 
-use crate::ErrorKind;
 use crate::client::{Swarm, replace_not_found_message};
 use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
@@ -37,7 +36,6 @@ pub struct ReadServiceLogs {
 
 /// The service, task or stack whose logs are searched. It may have been removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum LogTarget<'a> {
     /// A service or a task.
     Service(&'a str),
@@ -47,7 +45,6 @@ pub enum LogTarget<'a> {
 
 /// Selects the log lines that the nodes send.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SearchLogs {
     /// Follow new output until the service or stack is removed.
     pub follow: bool,
@@ -68,7 +65,6 @@ pub struct SearchLogs {
 
 /// One result of a log search.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FoundLog {
     /// A log line, or a notice about missing lines.
     pub item: ServiceLog,
@@ -78,7 +74,6 @@ pub struct FoundLog {
 
 /// Identifies the task that wrote a log line, even if the swarm no longer lists that task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LogOrigin {
     /// The name of the task's service.
     pub service_name: String,
@@ -145,7 +140,6 @@ impl Swarm {
         }
         let (name, stack) = match target {
             LogTarget::Service(name) => (name, None),
-            // An older leader that does not support stack logs treats `/` as a service name and finds no such service.
             LogTarget::Stack(stack) => ("/", Some(stack.to_owned())),
         };
         let mut request = to_request(name, &ReadServiceLogs { follow, tail, since, stream: None });
@@ -156,12 +150,7 @@ impl Swarm {
             until_ns: until.map(to_nanoseconds),
             ..LogSearch::default()
         });
-        match self.read_logs(request).await {
-            Err(error) if error.kind() == ErrorKind::NotFound && matches!(target, LogTarget::Stack(_)) => {
-                Err(old_leader_error())
-            }
-            search_result => search_result,
-        }
+        self.read_logs(request).await
     }
 
     async fn read_logs(&self, request: ServiceLogsRequest) -> Result<BoxStream<'static, Result<FoundLog>>> {
@@ -172,7 +161,6 @@ impl Swarm {
             client: self.client().clone(),
             request,
             responses: Some(responses),
-            is_first_response: true,
             queued: VecDeque::new(),
             partial_lines: BTreeMap::new(),
         };
@@ -196,17 +184,12 @@ fn to_nanoseconds(time: Timestamp) -> i64 {
     i64::try_from(time.as_nanosecond().max(0)).unwrap_or(i64::MAX)
 }
 
-fn old_leader_error() -> Error {
-    Error::new(ErrorKind::NotSupported, "the leader is too old to search logs: upgrade it; `skep node ls` names it")
-}
-
 struct ServiceLogReader {
     client: Client,
     /// The log request, which is sent again to the next leader if the current leader is lost.
     request: ServiceLogsRequest,
     /// The stream of log responses; `None` once it has ended.
     responses: Option<Answers<ServiceLogsResponse>>,
-    is_first_response: bool,
     queued: VecDeque<FoundLog>,
     /// Incomplete long lines, by task and stream.
     partial_lines: BTreeMap<(String, u32), LogMessage>,
@@ -219,23 +202,12 @@ impl ServiceLogReader {
                 return Some(Ok(queued_item));
             }
             let response = self.responses.as_mut()?.next().await;
-            let is_search_ignored = matches!(response, None | Some(Ok(ServiceLogsResponse { searches: false, .. })));
-            if std::mem::take(&mut self.is_first_response)
-                && is_search_ignored
-                && let Some(search) = &self.request.search
-            {
-                if search.pattern.is_some() || search.until_ns.is_some() && self.request.tail >= 0 {
-                    self.responses = None;
-                    return Some(Err(old_leader_error()));
-                }
-                self.queue_notice("the leader is too old to read the logs of removed tasks".to_owned());
-            }
             match response {
                 Some(Ok(response)) => self.queue_response_lines(response),
                 Some(Err(error)) if self.request.follow && error.is_retryable() => {
                     // Resume after the last line received.
                     match retry_request(error, || self.client.service_logs(self.request.clone())).await {
-                        Ok(responses) => (self.responses, self.is_first_response) = (Some(responses), true),
+                        Ok(responses) => self.responses = Some(responses),
                         Err(error) => {
                             self.responses = None;
                             return Some(Err(error.into()));
@@ -255,9 +227,7 @@ impl ServiceLogReader {
     }
 
     fn queue_response_lines(&mut self, response: ServiceLogsResponse) {
-        // Apply `--until` here as well, because a leader of an older release ignores it.
-        let cutoff_ns = self.request.search.as_ref().and_then(|search| search.until_ns).unwrap_or(i64::MAX);
-        for message in response.messages.into_iter().filter(|message| message.timestamp_ns <= cutoff_ns) {
+        for message in response.messages {
             if self.request.last_ns.is_empty() {
                 self.report_short_id_match(&message);
             }

@@ -28,9 +28,9 @@ use std::collections::BTreeMap;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use skep_cluster::api::{
-    Balance, CreateServiceRequest, GetServiceRequest, GetServiceResponse, ListNodesRequest, ListServicesRequest,
-    ListTasksRequest, RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec, UpdateServiceRequest,
-    service_spec,
+    Balance, CreateServiceRequest, CreateServiceResponse, GetServiceRequest, GetServiceResponse, ListNodesRequest,
+    ListServicesRequest, ListTasksRequest, RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec,
+    UpdateServiceRequest, UpdateServiceResponse, service_spec,
 };
 use skep_cluster::model::{self, UpdateState};
 use skep_common::names::natural_order;
@@ -43,7 +43,8 @@ pub(crate) use crate::convert::service_from_docker::{merge_log_driver, to_proto_
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-pub use defaults::{drop_ignored_settings, insert_defaults};
+pub(crate) use defaults::drop_ignored_settings;
+pub use defaults::insert_defaults;
 use edit::Edit;
 use image::Pinning;
 pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
@@ -136,6 +137,14 @@ enum UpdatePurpose {
     LogIn,
 }
 
+impl Changed {
+    /// Adds the leader's warnings to the client's own.
+    fn new(response: UpdateServiceResponse, mut warnings: Vec<String>) -> Self {
+        warnings.extend(response.warnings);
+        Self { id: response.service.unwrap_or_default().id, warnings }
+    }
+}
+
 impl Swarm {
     /// Creates a service: validates it, pins its image, and generates a name if it has none.
     ///
@@ -165,7 +174,7 @@ impl Swarm {
         let mut effective_spec = request.clone();
         let ignored_warnings = drop_ignored_settings(&mut effective_spec);
         let mut spec = ValidatedSpec::new(&effective_spec)?;
-        self.record_request_form(&mut spec.0, request).await?;
+        spec.0.request_form = crate::convert::request_form::encode_request_form(request, &spec.0);
         let mut created_service = self.create_validated_service(spec, pull_options, digest_pinning).await?;
         if !ignored_warnings.is_empty() {
             created_service.warnings.get_or_insert_default().extend(ignored_warnings);
@@ -186,7 +195,6 @@ impl Swarm {
         let mut warnings = self.volume_warnings_for_change(None, &spec.0).await?;
         warnings.extend(self.changed_label_warnings(None, &spec.0).await?);
         let mut created_service = self.create_without_volume_warnings(spec, pull_options, digest_pinning).await?;
-        warnings.extend(self.take_warnings());
         if !warnings.is_empty() {
             created_service.warnings.get_or_insert_default().extend(warnings);
         }
@@ -201,8 +209,10 @@ impl Swarm {
         pull_options: &PullOptions,
         digest_pinning: Pinning,
     ) -> Result<docker::CreateResponse> {
-        let (spec, warnings) = self.prepare_creation(spec, pull_options, digest_pinning).await?;
-        let id = self.create_service_with_default_name(spec).await?.id;
+        let (spec, mut warnings) = self.prepare_creation(spec, pull_options, digest_pinning).await?;
+        let response = self.create_service_with_default_name(spec).await?;
+        warnings.extend(response.warnings);
+        let id = response.service.unwrap_or_default().id;
         Ok(docker::CreateResponse { id, warnings: (!warnings.is_empty()).then_some(warnings) })
     }
 
@@ -237,14 +247,8 @@ impl Swarm {
         Ok(check::least_connections_warning(&self.client().list_nodes(ListNodesRequest {}).await?.nodes))
     }
 
-    /// Adds the leader's warnings about the change.
-    fn changed(&self, id: String, mut warnings: Vec<String>) -> Changed {
-        warnings.extend(self.take_warnings());
-        Changed { id, warnings }
-    }
-
     /// Creates a service as specified, generating a name if it has none.
-    async fn create_service_with_default_name(&self, mut spec: ServiceSpec) -> Result<Service> {
+    async fn create_service_with_default_name(&self, mut spec: ServiceSpec) -> Result<CreateServiceResponse> {
         let is_unnamed = spec.annotations.get_or_insert_default().name.is_empty();
         let mut attempt = 0;
         loop {
@@ -255,7 +259,7 @@ impl Swarm {
             attempt += 1;
             match self.client().create_service(request).await {
                 Err(error) if is_unnamed && attempt < NAME_ATTEMPTS_MAX && error.kind() == ErrorKind::Conflict => {}
-                result => return Ok(result?.service.unwrap_or_default()),
+                result => return Ok(result?),
             }
         }
     }
@@ -326,8 +330,8 @@ impl Swarm {
                 self.edit_spec_and_pin_image(service, spec, service_edit, &load_pull_options, digest_pinning).await?;
             Ok(())
         });
-        let id = update.await?.id;
-        Ok(self.changed(id, warnings))
+        let response = update.await?;
+        Ok(Changed::new(response, warnings))
     }
 
     /// Replaces a service's registry credentials with the caller's, and changes nothing else.
@@ -392,7 +396,7 @@ impl Swarm {
         name: &str,
         purpose: UpdatePurpose,
         mut edit_spec: impl AsyncFnMut(&Service, &mut ServiceSpec) -> Result<()>,
-    ) -> Result<Service> {
+    ) -> Result<UpdateServiceResponse> {
         let mut attempt = 0;
         loop {
             let service = self.find_service(name).await?;
@@ -403,12 +407,12 @@ impl Swarm {
             let request = UpdateServiceRequest {
                 spec: Some(spec),
                 scales: is_scaling,
-                only_logs_in: is_credentials_only,
+                is_login_only: is_credentials_only,
                 ..versioned_update_request(&service)
             };
             match self.client().update_service(request).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                result => return Ok(result?.service.unwrap_or_default()),
+                result => return Ok(result?),
             }
         }
     }
@@ -432,7 +436,7 @@ impl Swarm {
                     "{name}: scale can only be used with replicated or replicated-job mode"
                 ))),
             });
-        let scaled_service = scaled_service.await?;
+        let scaled_service = scaled_service.await?.service.unwrap_or_default();
         let autoscale_limits = scaled_service
             .spec
             .and_then(|spec| spec.autoscale)
@@ -461,8 +465,7 @@ impl Swarm {
             abort: step == Step::Abort,
             ..versioned_update_request(&service)
         };
-        let updated_service = self.client().update_service(request).await?.service.unwrap_or_default();
-        Ok(self.changed(updated_service.id, warnings))
+        Ok(Changed::new(self.client().update_service(request).await?, warnings))
     }
 
     /// Requests a rebalance: moves as few tasks as needed to where new ones would be scheduled, a given number at a
@@ -522,14 +525,16 @@ impl Swarm {
         }
     }
 
-    /// Removes a service; its tasks stop in the background.
+    /// Removes a service; its tasks stop in the background. Returns the leader's warnings.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is no such service.
-    pub async fn remove_service(&self, name: &str) -> Result<()> {
+    pub async fn remove_service(&self, name: &str) -> Result<Vec<String>> {
         let request = RemoveServiceRequest { r#ref: name.to_owned() };
         let result = self.client().remove_service(request).await;
-        result.map(|_| ()).map_err(|error| replace_not_found_message(error, || not_found_message(name)))
+        result
+            .map(|response| response.warnings)
+            .map_err(|error| replace_not_found_message(error, || not_found_message(name)))
     }
 }
 

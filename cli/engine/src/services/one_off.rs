@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use skep_cluster::api::{
     CreateServiceRequest, GetServiceRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
-    ListVolumesRequest, NodeRole,
+    ListVolumesRequest,
 };
 use skep_cluster::model::{Node, Service, Task, TaskState};
-use skep_cluster::one_off::{LABEL, SINCE_LEVEL, awaits_client};
+use skep_cluster::one_off::{LABEL, awaits_client};
 
 use super::tunnels::TaskSession;
 use crate::ErrorKind;
@@ -22,7 +22,6 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a one-off task may do with its service's named volumes and bind mounts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VolumeAccess {
     /// The task mounts the volumes read-only, on the node that has the data.
     #[default]
@@ -35,7 +34,6 @@ pub enum VolumeAccess {
 
 /// How a one-off task differs from its service's tasks.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct OneOffOptions {
     /// The service's name or ID.
     pub service: String,
@@ -61,7 +59,6 @@ pub struct OneOffOptions {
 
 /// The job of a one-off task that has not started yet.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct OneOffJob {
     /// The job's service ID.
     pub id: String,
@@ -73,18 +70,16 @@ impl Swarm {
     /// Creates the job. Its command runs only after [`Self::start_one_off_task`].
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if there is no such service, [`ErrorKind::Conflict`] if its volumes cannot be mounted safely, or
-    /// [`ErrorKind::NotSupported`] if a manager or the node with the data runs too old a version of skep.
+    /// [`ErrorKind::NotFound`] if there is no such service, [`ErrorKind::Conflict`] if its volumes cannot be mounted safely.
     pub async fn create_one_off_job(&self, options: &OneOffOptions) -> Result<OneOffJob> {
         let client = self.client();
         let nodes: Vec<Node> =
             client.list_nodes(ListNodesRequest {}).await?.nodes.into_iter().map(Node::from).collect();
-        nodes.iter().filter(|node| node.spec.desired_role == NodeRole::Manager).try_for_each(require_support)?;
         let service_response = client.get_service(GetServiceRequest { r#ref: options.service.clone() }).await?;
         let service = Service::from(service_response.service.unwrap_or_default());
         let tasks = self.tasks_of_service_id(service.id.as_str()).await?;
         let volumes = client.list_volumes(ListVolumesRequest {}).await?.volumes;
-        let is_spec_withheld = self.try_check_service(&service.id).await?.is_some_and(|check| check.is_spec_withheld);
+        let is_spec_withheld = self.check_service(&service.id).await?.is_some_and(|check| check.is_spec_withheld);
         let (spec, read_only_targets) =
             spec::Source { service, is_spec_withheld, tasks, nodes, volumes }.derive_job(options)?;
         let create_response = client.create_service(CreateServiceRequest { spec: Some(spec) }).await?;
@@ -154,7 +149,7 @@ impl Swarm {
     pub async fn remove_one_off_job(&self, id: &str) -> Result<()> {
         match self.remove_service(id).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removal_result => removal_result,
+            removal_result => removal_result.map(drop),
         }
     }
 
@@ -175,14 +170,4 @@ impl Swarm {
         }
         Ok(removed_job_ids)
     }
-}
-
-/// Rejects a node that is too old for one-off tasks. Such a node would start the command before the client attaches, and such a leader
-/// would not remove the job.
-fn require_support(node: &Node) -> Result<()> {
-    if node.description.as_ref().is_some_and(|description| description.level >= SINCE_LEVEL) {
-        return Ok(());
-    }
-    let message = format!("node {} is too old for `service run`: see `skep swarm upgrade`", node.hostname());
-    Err(Error::new(ErrorKind::NotSupported, message))
 }

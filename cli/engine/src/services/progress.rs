@@ -204,7 +204,6 @@ struct ServiceSnapshot {
 impl ServiceSnapshot {
     /// Applies a watch message.
     fn apply_watch_message(&mut self, message: WatchServiceResponse) {
-        // Managers of earlier releases send the full state each time.
         if !message.changes {
             *self = Self::default();
         }
@@ -291,7 +290,7 @@ impl ProgressStream {
         };
         let Some(swarm) = &self.swarm else { return Ok(false) };
         let has_tasks = !self.newest.tasks_of(service).job_tasks().is_empty();
-        Ok(!has_tasks && swarm.try_check_service(&service.id).await?.is_some_and(|check| check.is_run_skipped))
+        Ok(!has_tasks && swarm.check_service(&service.id).await?.is_some_and(|check| check.is_run_skipped))
     }
 
     async fn wait_and_evaluate_snapshot(&mut self) -> Result<()> {

@@ -4,7 +4,7 @@
 //! back unchanged keeps its stored form, because `inspect` fills in defaults and storing them would replace the tasks
 //! needlessly.
 
-use skep_cluster::api::{Service, ServiceSpec, UpdateServiceRequest};
+use skep_cluster::api::{Service, ServiceSpec, UpdateServiceRequest, UpdateServiceResponse};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
@@ -13,9 +13,6 @@ use crate::client::Swarm;
 use crate::convert::{service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::Result;
-
-/// The first schema version of the swarm's state that has `ServiceSpec.request_form`. Older managers reject the field.
-const REQUEST_FORM_LEVEL: u32 = 2;
 
 impl Swarm {
     /// Replaces a service's specification, if the service is still at `version`.
@@ -35,8 +32,7 @@ impl Swarm {
         let (spec, mut warnings) = self.prepare_replacement(&service, requested_spec, pull_options, pinning).await?;
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
         warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
-        self.submit_replacement(&service, version, spec).await?;
-        Ok(self.changed(service.id, warnings))
+        Ok(Changed::new(self.submit_replacement(&service, version, spec).await?, warnings))
     }
 
     /// The validated spec that replaces a service's, with its image pinned, and all warnings but those about volumes.
@@ -52,7 +48,7 @@ impl Swarm {
         let mut effective_spec = requested_spec.clone();
         let mut warnings = super::drop_ignored_settings(&mut effective_spec);
         let mut spec = merge_replacement_spec(&current_spec, &effective_spec)?;
-        self.record_request_form(&mut spec, requested_spec).await?;
+        spec.request_form = crate::convert::request_form::encode_request_form(requested_spec, &spec);
         check::validate_service_spec(&spec)?;
         copy_registry_auth(
             &mut spec,
@@ -79,10 +75,14 @@ impl Swarm {
     }
 
     /// Stores a prepared spec, if the service still has `version`.
-    pub(crate) async fn submit_replacement(&self, service: &Service, version: u64, spec: ServiceSpec) -> Result<()> {
+    pub(crate) async fn submit_replacement(
+        &self,
+        service: &Service,
+        version: u64,
+        spec: ServiceSpec,
+    ) -> Result<UpdateServiceResponse> {
         let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(service) };
-        self.client().update_service(request).await?;
-        Ok(())
+        Ok(self.client().update_service(request).await?)
     }
 
     /// Rolls a service back to its previous specification, if it is still at `version`.
@@ -90,20 +90,11 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if there is no such service, [`crate::ErrorKind::BadArgument`] if it was never changed, or
     /// [`crate::ErrorKind::OutOfSequence`] if `version` is outdated.
-    pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<()> {
-        self.roll_back_service_with_warnings(name, version).await.map(drop)
-    }
-
-    /// Like [`Self::roll_back_service`], but returns warnings about data that the rollback leaves behind.
-    ///
-    /// # Errors
-    /// As [`Self::roll_back_service`].
-    pub async fn roll_back_service_with_warnings(&self, name: &str, version: u64) -> Result<Changed> {
+    pub async fn roll_back_service(&self, name: &str, version: u64) -> Result<Changed> {
         let service = self.find_service(name).await?;
         let warnings = self.volume_warnings_for_change(Some(&service), require_previous_spec(&service, name)?).await?;
         let request = UpdateServiceRequest { version, rollback: true, ..versioned_update_request(&service) };
-        self.client().update_service(request).await?;
-        Ok(self.changed(service.id, warnings))
+        Ok(Changed::new(self.client().update_service(request).await?, warnings))
     }
 }
 
@@ -251,21 +242,7 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored_spec: &ServiceSpec, curre
     }
 }
 
-impl Swarm {
-    /// Records in `spec.request_form` how the client's `requested_spec` differs from the normalised spec, so that `inspect` can return the
-    /// spec as written. Records nothing until every manager supports that field.
-    pub(super) async fn record_request_form(
-        &self,
-        spec: &mut ServiceSpec,
-        requested_spec: &docker::ServiceSpec,
-    ) -> Result<()> {
-        spec.request_form = crate::convert::request_form::encode_request_form(requested_spec, spec);
-        if !spec.request_form.is_empty() && self.fetch_cluster_object().await?.level < REQUEST_FORM_LEVEL {
-            spec.request_form.clear();
-        }
-        Ok(())
-    }
-}
+impl Swarm {}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

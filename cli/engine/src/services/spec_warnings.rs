@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_cluster::api::{self, ListNodesRequest, ListServicesRequest, MountType, UpdateOrder};
 use skep_cluster::model::{Mode, Node, Service};
 
-use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::convert::service_from_docker::to_proto_spec;
 use crate::docker::service as docker;
@@ -32,7 +31,7 @@ impl Swarm {
                 && old.has_volume_affinity() == new_service.has_volume_affinity()
         };
         if new_service.spec.task.data_mounts().next().is_some() && !old_service.as_ref().is_some_and(is_placed_alike) {
-            warnings.extend(self.check_volumes(vec![spec.clone()], Vec::new(), Vec::new()).await?);
+            warnings.extend(self.client().check_volumes(vec![spec.clone()], Vec::new(), Vec::new()).await?);
         }
         let can_skip_warnings = old_service.as_ref().is_some_and(|old_service| {
             writable_volumes(old_service) == writable_volumes(&new_service)
@@ -72,7 +71,7 @@ impl Swarm {
             .collect();
         let mut warnings = self.backup_target_warnings(backup_targets).await?;
         if services.iter().any(|service| service.spec.task.data_mounts().next().is_some()) {
-            warnings.extend(self.check_volumes(specs, removed, Vec::new()).await?);
+            warnings.extend(self.client().check_volumes(specs, removed, Vec::new()).await?);
         }
         let names = Vec::from_iter(services.iter().map(|it| it.spec.annotations.name.clone()));
         for Service { spec, .. } in services {
@@ -93,22 +92,7 @@ impl Swarm {
     /// # Errors
     /// The managers are unreachable.
     pub async fn volume_problems(&self, names_or_ids: &[String]) -> Result<Vec<String>> {
-        self.check_volumes(Vec::new(), Vec::new(), names_or_ids.to_vec()).await
-    }
-
-    async fn check_volumes(
-        &self,
-        specs: Vec<api::ServiceSpec>,
-        removed: Vec<String>,
-        services: Vec<String>,
-    ) -> Result<Vec<String>> {
-        let old_leader_warning = (!specs.is_empty()).then(|| {
-            "a manager runs an older release, so skep cannot tell whether a volume will start empty".to_owned()
-        });
-        match self.client().check_volumes(specs, removed, services).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(Vec::from_iter(old_leader_warning)),
-            warnings => Ok(warnings?),
-        }
+        Ok(self.client().check_volumes(Vec::new(), Vec::new(), names_or_ids.to_vec()).await?)
     }
 
     async fn backup_target_warnings(&self, backup_targets: BTreeSet<String>) -> Result<Vec<String>> {

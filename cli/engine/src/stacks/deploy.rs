@@ -12,7 +12,6 @@ use super::DeployStack;
 use super::desired::DesiredStack;
 use super::document::Document;
 use super::dry_run::REQUEST_BYTES_MAX;
-use super::history::OLD_MANAGERS;
 use super::plan::{Action, Kind, Plan, Step, StepRequest};
 use super::stepwise::add_step_context_to_error;
 use crate::ErrorKind;
@@ -59,7 +58,6 @@ pub struct Deployed {
 
 /// A deploy or rollback that has started.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct StartedRelease {
     /// The release (the stored record of this deployment) that the swarm leader executes. `None` if the swarm cannot store releases. In
     /// that case the client has applied all changes itself and added a warning.
@@ -69,23 +67,6 @@ pub struct StartedRelease {
 }
 
 impl Swarm {
-    /// [`Self::release_stack`] with default options.
-    ///
-    /// # Errors
-    /// As [`Self::release_stack`].
-    pub async fn deploy_stack(
-        &self,
-        plan: Plan,
-        deploy_options: DeployStack,
-        pull_options: &PullOptions,
-        report_step: &mut dyn FnMut(StepNotice),
-    ) -> Result<Deployed> {
-        Ok(self
-            .release_stack(plan, deploy_options, &ReleaseOptions::default(), pull_options, report_step)
-            .await?
-            .deployed)
-    }
-
     /// Submits a deployment plan to the leader as a stack release, and calls `report_step` for each step. The leader updates each service
     /// once its dependencies are met. The plan, not `options`, determines whether the release is a rollback.
     ///
@@ -140,10 +121,7 @@ impl Swarm {
         let Some(stack_document) = &deploy_plan.document else {
             return Ok(Err("its plan does not describe a whole stack"));
         };
-        let release_history = match self.list_releases(&deploy_plan.stack).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Err(OLD_MANAGERS)),
-            list_result => list_result?,
-        };
+        let release_history = self.list_releases(&deploy_plan.stack).await?;
         // Renew registry credentials before the release starts, or it would mistake these service updates for another client's.
         for name in deploy_plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
             self.renew_credentials(name, pull_options).await?;

@@ -18,7 +18,7 @@ use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result};
 use crate::services::{ListServices, compare};
-use crate::{ErrorKind, blobs, networks};
+use crate::{blobs, networks};
 
 /// Managers accept 8 MiB per request. A larger plan is applied step by step.
 pub(super) const REQUEST_BYTES_MAX: usize = 7 << 20;
@@ -85,17 +85,11 @@ impl Swarm {
             plan.warnings.push(message.to_owned());
             return Ok(());
         }
-        let response = match plan.rollback {
-            Some(_) => self.client().try_rollback(request).await,
-            None => self.client().try_changes(request).await,
+        let mut response = match plan.rollback {
+            Some(_) => self.client().try_rollback(request).await?,
+            None => self.client().try_changes(request).await?,
         };
-        plan.warnings.extend(self.take_warnings());
-        let response = match response {
-            Ok(response) => response,
-            // An older leader has no dry run; it reports rejections when the plan is applied.
-            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
-            Err(error) => return Err(error.into()),
-        };
+        plan.warnings.append(&mut response.warnings);
         for (index, rejection) in
             step_indexes.into_iter().zip(response.refusals).filter(|(_, rejection)| !rejection.is_empty())
         {

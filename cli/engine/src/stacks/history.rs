@@ -11,27 +11,17 @@ use super::check_name;
 use super::desired::DesiredStack;
 use super::document::Document;
 use super::state::belongs_to_stack;
-use crate::ErrorKind;
 use crate::client::{Swarm, replace_not_found_message};
 use crate::error::{Error, Result};
-
-/// The first schema version of the swarm's state that has releases.
-const RELEASES_LEVEL: u32 = 3;
-
-pub(super) const OLD_MANAGERS: &str =
-    "a manager runs a version of skep without stack releases (upgrade it with `skep swarm upgrade`)";
 
 impl Swarm {
     /// The releases that the swarm keeps of a stack, oldest first.
     ///
     /// # Errors
-    /// [`ErrorKind::NotSupported`] until all managers are newer than 0.2.0.
+    /// The name is invalid, or the leader cannot be reached.
     pub async fn list_releases(&self, stack: &str) -> Result<Vec<Release>> {
         // An empty stack name would select the releases of all stacks.
         check_name(stack)?;
-        if self.fetch_cluster_object().await?.level < RELEASES_LEVEL {
-            return Err(Error::new(ErrorKind::NotSupported, OLD_MANAGERS));
-        }
         Ok(self.client().list_releases(ListReleasesRequest { stack: stack.to_owned() }).await?.releases)
     }
 

@@ -118,6 +118,8 @@ pub struct DeployStack {
     pub prune: bool,
     /// Send the caller's registry credentials to the swarm.
     pub with_registry_auth: bool,
+    /// As [`crate::services::Pinning::is_strict`].
+    pub is_strict: bool,
 }
 
 /// The desired state of a stack: all requests to the swarm, with images pinned as the registries resolve them now.
@@ -192,26 +194,13 @@ impl Swarm {
         Ok(stacks.into_iter().map(|(name, services)| Stack { name, services }).collect())
     }
 
-    /// Converts a project to swarm requests, resolving its images at their registries.
+    /// Converts a project to swarm requests, resolving its images at their registries. It does not resolve the entries of `images`, which
+    /// are keyed by the service's name in the Compose file. Other services that name the same image get the same entry.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] or [`crate::ErrorKind::NotSupported`] for an invalid or unsupported setting, naming its line in
     /// the Compose file.
     pub async fn prepare_stack(
-        &self,
-        project: &skep_compose::Project,
-        options: DeployStack,
-        pull_options: &PullOptions,
-    ) -> Result<Prepared> {
-        self.prepare_stack_with_images(project, options, pull_options, &BTreeMap::new()).await
-    }
-
-    /// Like [`Self::prepare_stack`], but uses the entries of `images` without resolving them. They are keyed by the service's name in the
-    /// Compose file. Other services that name the same image get the same entry.
-    ///
-    /// # Errors
-    /// As [`Self::prepare_stack`].
-    pub async fn prepare_stack_with_images(
         &self,
         project: &skep_compose::Project,
         options: DeployStack,
@@ -235,7 +224,7 @@ impl Swarm {
             stack_state.services.keys().filter(|_| options.prune).map(String::as_str).collect::<Vec<_>>();
         let label_warnings = self.label_warnings(&Vec::from_iter(&desired.services), &pruned_services).await?;
         desired.warnings.extend(label_warnings);
-        self.pin_stack_images(&mut desired, &stack_state, options.resolve, pinned_images, pull_options).await?;
+        self.pin_stack_images(&mut desired, &stack_state, options, pinned_images, pull_options).await?;
         built_images::warn_of_moved_tags(project, &images_by_service, &stack_state, &mut desired);
         Ok(Prepared { stack: project.name.clone(), prune: options.prune, desired, rollback: None })
     }

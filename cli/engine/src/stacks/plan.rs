@@ -180,7 +180,7 @@ impl Plan {
         self.steps.retain_mut(|step| {
             let versions = versions.next().unwrap_or_default();
             let StepRequest::Blob(kind, spec, Some(existing_object)) = &step.request else { return true };
-            // Version 0 means that the dry run gave no result: the step was rejected, or the leader runs an older skep version.
+            // Version 0 means that the dry run gave no result: the step was rejected.
             if versions.number == 0 {
                 return true;
             }

@@ -45,13 +45,10 @@ impl Swarm {
     pub async fn remove_stack(&self, stack: &str, report: &mut dyn FnMut(StepNotice)) -> Result<RemovedStack> {
         let mut removed_stack = RemovedStack::default();
         // Remove the releases first, because a running release could recreate services.
-        match self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await {
-            Err(error) if error.kind() != ErrorKind::NotSupported => return Err(error.into()),
-            _ => {}
-        }
+        self.client().remove_releases(RemoveReleasesRequest { stack: stack.to_owned() }).await?;
         for service in self.list_services(&ListServices { filters: stack_filters(stack) }).await? {
             report(StepNotice::new("Removing", Kind::Service, service.name()));
-            removed_stack.record_result(self.remove_service(&service.id).await);
+            removed_stack.record_result(self.remove_service(&service.id).await.map(drop));
             removed_stack.services.push(service.id);
         }
         // Remove the jobs of `service run` too, because their tasks keep their service's secrets and networks in use.
@@ -78,9 +75,11 @@ impl Swarm {
         let services = self.list_services(&ListServices { filters: stack_filters(stack) }).await.unwrap_or_default();
         let removals = services.into_iter().map(|it| Change::RemoveService(RemoveServiceRequest { r#ref: it.id }));
         let trials = removals.map(|change| Trial { change: Some(change) }).collect();
-        // The warnings of earlier removals are about states in between.
-        self.take_warnings();
-        self.client().try_rollback(TryChangesRequest { trials }).await.map(|_| self.take_warnings()).unwrap_or_default()
+        self.client()
+            .try_rollback(TryChangesRequest { trials })
+            .await
+            .map(|response| response.warnings)
+            .unwrap_or_default()
     }
 
     /// The remaining tasks of a removed stack, except those on down nodes.

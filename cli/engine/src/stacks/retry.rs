@@ -6,7 +6,6 @@ use skep_cluster::api::{CheckServicesRequest, ReleaseFailureKind, ServiceOutcome
 
 use super::order::sort_plan_steps;
 use super::plan::{Action, Kind, Plan, StepRequest, is_job, new_step};
-use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 
@@ -27,10 +26,7 @@ impl Swarm {
             return Ok(());
         }
         let request = CheckServicesRequest { service_ids: names_by_id.keys().cloned().collect(), ..Default::default() };
-        let service_checks = match self.client().check_services(request).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(()),
-            response => response?.checks,
-        };
+        let service_checks = self.client().check_services(request).await?.checks;
         for service_check in
             service_checks.into_iter().filter(|service_check| service_check.outcome() == ServiceOutcome::Failed)
         {

@@ -17,7 +17,6 @@ use crate::error::{Error, Result};
 
 /// How a stack is rolled back.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct RollBackStack {
     /// The release to return to. The default is the last successful release that differs from the running stack in more than a
     /// `service scale`. After a

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use skep_image::PullOptions;
 
+use super::DeployStack;
 use super::desired::DesiredStack;
 use super::{IMAGE, NAMESPACE, ResolveImage};
 use crate::blobs::{BlobKind, ListBlobs};
@@ -168,7 +169,7 @@ impl Swarm {
         &self,
         desired: &mut DesiredStack,
         state: &State,
-        resolve: ResolveImage,
+        DeployStack { resolve, is_strict, .. }: DeployStack,
         mut pinned_images: BTreeMap<String, PinnedImage>,
         pull_options: &PullOptions,
     ) -> Result<()> {
@@ -193,7 +194,8 @@ impl Swarm {
                 names.push(name.to_owned());
             }
         }
-        let resolved_images = join_all(names.iter().map(|name| self.resolve_pinned_image(name, pull_options))).await;
+        let resolved_images =
+            join_all(names.iter().map(|name| self.resolve_pinned_image(name, pull_options, is_strict))).await;
         for (name, image) in names.iter().zip(resolved_images) {
             pinned_images.insert(name.clone(), image?);
         }
@@ -202,7 +204,7 @@ impl Swarm {
             let current_spec = current_with_same_image(spec);
             let running_image = current_spec.and_then(|it| it.task_template.container_spec.as_ref()?.image.as_deref());
             let is_new_image = match image {
-                Some(image) => self.replaces_image(image, running_image).await?,
+                Some(image) => self.replaces_image(image, running_image, is_strict).await?,
                 None => false,
             };
             match (image, current_spec) {
@@ -233,10 +235,10 @@ impl Swarm {
     }
 
     /// Whether a service gets `image`. `running_image` is what it has under the same name. A strict deploy fails instead of guessing.
-    async fn replaces_image(&self, image: &PinnedImage, running_image: Option<&str>) -> Result<bool> {
+    async fn replaces_image(&self, image: &PinnedImage, running_image: Option<&str>, is_strict: bool) -> Result<bool> {
         let Some(running) = running_image.filter(|_| image.warning.is_some()) else { return Ok(true) };
         let may_be_older = image.is_resolved() && running != image.name && self.may_be_from_registry(running).await;
-        if may_be_older && self.requires_lookups {
+        if may_be_older && is_strict {
             return Err(Error::conflict(format!(
                 "no registry provides the image, and a node's image would replace the registry's. Try again later. To deploy the node's \
                  image instead, write {} into the stack file",

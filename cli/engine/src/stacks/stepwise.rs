@@ -155,7 +155,7 @@ impl Swarm {
                 // Retry on a version conflict, because the managers write to a service after an earlier plan step has changed a route to
                 // it.
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
-                update_result => return update_result.map(|()| (Some(service.id), warnings)),
+                update_result => return update_result.map(|_| (Some(service.id), warnings)),
             }
         }
     }

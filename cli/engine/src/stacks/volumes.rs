@@ -10,7 +10,6 @@ use skep_cluster::one_off;
 
 use super::state::belongs_to_stack;
 use super::{check_name, stack_filters};
-use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
 use crate::docker::service::ServiceSpec;
@@ -21,7 +20,6 @@ const CONCURRENCY: usize = 8;
 
 /// A volume of a stack on one node.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct StackVolume {
     /// The volume's name.
     pub name: String,
@@ -36,7 +34,6 @@ pub struct StackVolume {
 
 /// The volumes that stacks have created.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct StackVolumes {
     /// The volumes to remove with the stacks, by node.
     pub removable: Vec<StackVolume>,
@@ -63,10 +60,7 @@ impl Swarm {
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
-        let external_volumes = match self.client().list_external_volumes(ListExternalVolumesRequest {}).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => None,
-            response => Some(response?.names),
-        };
+        let external_volumes = self.client().list_external_volumes(ListExternalVolumesRequest {}).await?.names;
         let mut silent_nodes = Vec::new();
         for stack in stacks {
             check_name(stack)?;
@@ -87,7 +81,7 @@ impl Swarm {
                         created_at: volume.created_at,
                     };
                     let reason = usage.reason_to_keep(&volume, stacks);
-                    match reason.or_else(|| usage.former_external_use(&volume, external_volumes.as_deref())) {
+                    match reason.or_else(|| usage.former_external_use(&volume, &external_volumes)) {
                         Some(reason) => stack_volumes.kept.push((volume, reason)),
                         None => stack_volumes.removable.push(volume),
                     }
@@ -193,18 +187,16 @@ impl VolumeUsage {
             .map(|name| format!("service {name} mounts it as an external volume"))
     }
 
-    /// The reason to keep a volume that no service mounts any more. `external_volumes` is `None` if the managers keep no list of external
-    /// volumes.
-    fn former_external_use(&self, volume: &StackVolume, external_volumes: Option<&[String]>) -> Option<String> {
-        let keep_reason = match external_volumes {
-            Some(names) if names.contains(&volume.name) => "it was last mounted as an external volume",
-            Some(_) => return None,
-            None => "the managers are too old to know whether it was external",
-        };
+    /// The reason to keep a volume that no service mounts any more.
+    fn former_external_use(&self, volume: &StackVolume, external_volumes: &[String]) -> Option<String> {
+        if !external_volumes.contains(&volume.name) {
+            return None;
+        }
         let containers = self.services.iter().flat_map(|spec| &spec.task_template.container_spec);
         let mounted_by_service =
             containers.flat_map(|container| &container.mounts).flatten().any(|mount| mount.source == volume.name);
-        (!mounted_by_service).then(|| format!("{keep_reason}: use `skep volume rm` on its node"))
+        (!mounted_by_service)
+            .then(|| "it was last mounted as an external volume: use `skep volume rm` on its node".to_owned())
     }
 
     fn running_operation(&self, volume: &StackVolume) -> Option<String> {

@@ -10,7 +10,7 @@ pub const PORT: u16 = 2377;
 
 /// An address of a network interface on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InterfaceAddress {
+pub(crate) struct InterfaceAddress {
     /// The interface's name.
     pub interface: String,
     /// The interface's address.
@@ -20,7 +20,7 @@ pub struct InterfaceAddress {
 }
 
 /// The IPv4 addresses of the interfaces that are up in the current network namespace.
-pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
+pub(crate) fn interfaces() -> Result<Vec<InterfaceAddress>> {
     let ifaddrs = nix::ifaddrs::getifaddrs().map_err(|failure| {
         Error::new(ErrorKind::Internal, format!("cannot read the interfaces' addresses: {failure}"))
     })?;
@@ -38,13 +38,13 @@ pub fn interfaces() -> Result<Vec<InterfaceAddress>> {
 }
 
 /// `HOST:PORT` from an address or interface with or without a port.
-pub fn resolve_socket_address(text: &str, port: u16, host_addresses: &[InterfaceAddress]) -> Result<SocketAddr> {
+pub(crate) fn resolve_socket_address(text: &str, port: u16, host_addresses: &[InterfaceAddress]) -> Result<SocketAddr> {
     let (host, port) = split_host_port(text, port)?;
     Ok(SocketAddr::new(resolve_ip_or_interface(&host, host_addresses)?, port))
 }
 
 /// Like `resolve_socket_address`, but returns a string, with a port only if `text` has one.
-pub fn resolved(text: &str, host_addresses: &[InterfaceAddress]) -> Result<String> {
+pub(crate) fn resolved(text: &str, host_addresses: &[InterfaceAddress]) -> Result<String> {
     let address = resolve_socket_address(text, 0, host_addresses)?;
     Ok(if address.port() == 0 { address.ip().to_string() } else { address.to_string() })
 }
@@ -81,7 +81,7 @@ fn resolve_ip_or_interface(host: &str, host_addresses: &[InterfaceAddress]) -> R
 }
 
 /// The address to advertise: the requested address, else the listen address, else the host's only address.
-pub fn choose_advertise_address(
+pub(crate) fn choose_advertise_address(
     requested_address: Option<&str>,
     listen_address: SocketAddr,
     host_addresses: &[InterfaceAddress],

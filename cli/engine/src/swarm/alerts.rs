@@ -1,8 +1,7 @@
 //! Alert targets, silences and settings: `skep alert`.
 
 pub use skep_cluster::api::{
-    AlertConfig, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest, ListedAlertKind,
-    ListedAlertSilence, ListedAlertTarget, UpdateAlertKindRequest,
+    AlertConfig, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest, UpdateAlertKindRequest,
 };
 use skep_cluster::api::{AlertObjectRequest, GetAlertConfigRequest};
 

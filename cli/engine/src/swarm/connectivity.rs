@@ -30,7 +30,6 @@ const LONGEST_ATTEMPT: Duration = Duration::from_secs(2);
 
 /// The result of a connectivity check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ConnectivityReport {
     /// This node's role.
     pub role: Role,
@@ -52,7 +51,7 @@ impl Engine {
     /// Repeats the connectivity check until it passes or `timeout` expires.
     ///
     /// # Errors
-    /// The agent is not running or cannot reach a leader. [`ErrorKind::NotSupported`] if the agent or the leader is too old for the check.
+    /// The agent is not running or cannot reach a leader.
     pub async fn check_connectivity(&self, timeout: Duration) -> Result<ConnectivityReport> {
         let client = self.connect_to_local_agent().await?;
         let (started_at, mut attempt_timeout) = (Instant::now(), FIRST_ATTEMPT);
@@ -67,7 +66,7 @@ impl Engine {
                         return Ok(report);
                     }
                 }
-                Err(error) if matches!(error.kind(), ErrorKind::NotSupported | ErrorKind::NotInSwarm) => {
+                Err(error) if error.kind() == ErrorKind::NotInSwarm => {
                     return Err(error);
                 }
                 Ok(_) | Err(_) => {}

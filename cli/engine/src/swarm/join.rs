@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
 use skep_cluster::transport::address_towards;
-use skep_net::Finding;
 
 use super::addresses::{self, InterfaceAddress};
-use super::connectivity::{ConnectivityReport, JOIN_CHECK_TIMEOUT};
+use super::connectivity::ConnectivityReport;
 use super::start::{Agent, AgentProgram};
 use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
@@ -126,8 +125,8 @@ impl Engine {
         {
             let swarm = self.swarm().await?;
             // Retry once: a new leader may be updating the cluster object at the same time.
-            if swarm.change(settings_change.clone()).await.is_err() {
-                swarm.change(settings_change).await.map_err(|error| {
+            if swarm.change(settings_change.clone(), None).await.is_err() {
+                swarm.change(settings_change, None).await.map_err(|error| {
                     let message = "this node is now the only manager, but the settings were not applied (use \"skep \
                          swarm update\")";
                     Error::new(error.kind(), format!("{message}: {error}"))
@@ -153,20 +152,12 @@ impl Engine {
         tokio::time::timeout(FIRST_HEARTBEAT_TIMEOUT, first_heartbeat).await.ok();
     }
 
-    /// Joins a swarm and checks the node's connections; returns the role that the token gives.
-    ///
-    /// # Errors
-    /// As for [`Engine::swarm_join_with_check`].
-    pub async fn swarm_join(&self, request: &docker::JoinRequest, program: &AgentProgram) -> Result<Role> {
-        Ok(self.swarm_join_with_check(request, program, Some(JOIN_CHECK_TIMEOUT)).await?.role)
-    }
-
     /// Joins a swarm, and waits up to `timeout` for the node's connections to work. `None` skips that check.
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`], [`ErrorKind::Conflict`] if this node is in a swarm, or the agent's error.
     /// [`ErrorKind::Unavailable`] if the check fails: the node then stays in the swarm.
-    pub async fn swarm_join_with_check(
+    pub async fn swarm_join(
         &self,
         request: &docker::JoinRequest,
         program: &AgentProgram,
@@ -180,21 +171,13 @@ impl Engine {
         if joined_or_joining {
             self.wait_for_firewall().await;
         }
-        let unchecked_report = |role, warnings| ConnectivityReport { role, problems: Vec::new(), warnings };
         let Some(timeout) = timeout.filter(|_| joined_or_joining) else {
-            return Ok(unchecked_report(join_result?, Vec::new()));
+            return Ok(ConnectivityReport { role: join_result?, problems: Vec::new(), warnings: Vec::new() });
         };
         match self.check_connectivity(timeout).await {
             Ok(connectivity_report) if connectivity_report.problems.is_empty() => Ok(connectivity_report),
             Ok(connectivity_report) => {
                 Err(failed_check_error(connectivity_report.role, &connectivity_report.format_problems()))
-            }
-            Err(error) if error.kind() == ErrorKind::NotSupported => {
-                let warning = Finding::new(
-                    "the ports and the tunnel were not checked: a manager or this node's agent runs an earlier release",
-                    "run `skep network doctor`",
-                );
-                Ok(unchecked_report(join_result?, vec![warning]))
             }
             Err(error) => Err(failed_check_error(join_result?, &format!("  {}", chain_of(&error)))),
         }
@@ -304,7 +287,11 @@ fn requested_settings_change(request: &docker::InitRequest) -> Result<SwarmChang
         task_history_limit: orchestration.task_history_retention_limit,
         max_snapshots: raft.keep_old_snapshots,
         snapshot_interval: raft.snapshot_interval.filter(|entries| *entries != 0),
-        placement_strategy: orchestration.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
+        placement_strategy: orchestration
+            .placement_strategy
+            .as_deref()
+            .map(PlacementStrategy::from_name)
+            .transpose()?,
         autolock: None,
         default_volume_affinity: orchestration.default_volume_affinity,
         external_cas: ca_config.external_cas.clone().filter(|authorities| !authorities.is_empty()),

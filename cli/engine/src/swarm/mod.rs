@@ -23,6 +23,7 @@ pub mod snapshot;
 pub mod start;
 pub mod status;
 pub mod tokens;
+mod too_old;
 pub mod upgrade;
 pub mod usage;
 
@@ -87,7 +88,7 @@ impl PlacementStrategy {
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an unknown strategy.
-    pub fn of_word(name: &str) -> Result<Self> {
+    pub fn from_name(name: &str) -> Result<Self> {
         match name {
             "spread" => Ok(Self::Spread),
             "binpack" => Ok(Self::Binpack),
@@ -110,7 +111,6 @@ impl From<PlacementStrategy> for api::PlacementStrategy {
 /// The credential that an update rotates.
 #[derive(Debug, Clone, PartialEq)]
 enum CredentialRotation {
-    Nothing,
     WorkerToken,
     ManagerToken,
     UnlockKey,
@@ -124,6 +124,15 @@ pub struct JoinInfo {
     pub token: String,
     /// `HOST:PORT` of a manager.
     pub address: String,
+}
+
+/// The result of [`Swarm::change`].
+#[derive(Debug, Clone)]
+pub struct SwarmChanged {
+    /// The unlock key, if the change has turned autolock on.
+    pub unlock_key: Option<String>,
+    /// What the change does to the protection of routes.
+    pub warnings: Vec<String>,
 }
 
 impl Swarm {
@@ -144,24 +153,12 @@ impl Swarm {
         Ok(response.networks.iter().map(crate::convert::network::swarm_network_to_list_entry).collect())
     }
 
-    /// Updates the swarm's specification; returns the unlock key if this update created one.
+    /// Updates the swarm's specification and the proxy's options in one transaction.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`], [`crate::ErrorKind::OutOfSequence`] if another client changed it meanwhile.
-    pub async fn change(&self, change: SwarmChange) -> Result<Option<String>> {
-        self.change_with_proxy_options(change, None).await
-    }
-
-    /// Updates the swarm like [`Self::change`], and changes the proxy's options in the same transaction.
-    ///
-    /// # Errors
-    /// The same errors as [`Self::change`]. Also [`crate::ErrorKind::Conflict`] if a proxy option cannot be set because of one of the
-    /// nodes, or because the secret that it names has other uses.
-    pub async fn change_with_proxy_options(
-        &self,
-        change: SwarmChange,
-        options: Option<api::ProxyOptionsChange>,
-    ) -> Result<Option<String>> {
+    /// [`crate::ErrorKind::BadArgument`], or [`crate::ErrorKind::OutOfSequence`] if another client changed the swarm meanwhile.
+    /// [`crate::ErrorKind::Conflict`] if the secret that a proxy option names has other uses.
+    pub async fn change(&self, change: SwarmChange, options: Option<api::ProxyOptionsChange>) -> Result<SwarmChanged> {
         let cluster = self.fetch_cluster_object().await?;
         let mut spec = cluster.spec.clone().unwrap_or_default();
         let set_if_some = |field: &mut i64, value: Option<i64>| *field = value.unwrap_or(*field);
@@ -185,19 +182,24 @@ impl Swarm {
         let was_locked = spec.autolock;
         spec.autolock = change.autolock.unwrap_or(was_locked);
         let has_autolock = spec.autolock;
-        let updated_cluster = if options.is_some() {
-            let version = cluster.meta.unwrap_or_default().version;
-            let cluster = Some(UpdateClusterRequest { version, spec: Some(spec), ..UpdateClusterRequest::default() });
-            let request = api::UpdateProxyOptionsRequest { change: options, cluster };
-            self.client().update_proxy_options(request).await?.cluster.unwrap_or_default()
-        } else {
-            self.update_cluster_spec(&cluster, spec, CredentialRotation::Nothing).await?
+        let version = cluster.meta.unwrap_or_default().version;
+        let request = UpdateClusterRequest { version, spec: Some(spec), ..UpdateClusterRequest::default() };
+        let response = match options {
+            Some(_) => {
+                self.client()
+                    .update_proxy_options(api::UpdateProxyOptionsRequest { change: options, cluster: Some(request) })
+                    .await?
+            }
+            None => self.client().update_cluster(request).await?,
         };
-        if was_locked == has_autolock {
-            return Ok(None);
+        let mut unlock_key = None;
+        if was_locked != has_autolock {
+            self.wait_for_key_reencryption(&response.cluster.unwrap_or_default()).await?;
+            if has_autolock {
+                unlock_key = Some(self.unlock_key().await?);
+            }
         }
-        self.wait_for_key_reencryption(&updated_cluster).await?;
-        if has_autolock { self.unlock_key().await.map(Some) } else { Ok(None) }
+        Ok(SwarmChanged { unlock_key, warnings: response.warnings })
     }
 
     /// The join token and manager address. `rotate_token` invalidates the tokens issued so far.

@@ -178,7 +178,7 @@ impl Swarm {
     /// snapshot.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotAManager`]; [`crate::ErrorKind::NotSupported`] while the leader runs an older release.
+    /// [`crate::ErrorKind::NotAManager`].
     pub async fn overview(&self) -> Result<Overviews> {
         let responses = self.client().watch_swarm().await?;
         Ok(Box::pin(responses.map_ok(Overview::from).map_err(Error::from)))

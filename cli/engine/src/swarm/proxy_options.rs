@@ -2,25 +2,19 @@
 
 use serde_json::{Value, json};
 use skep_cluster::api::GetProxyOptionsRequest;
-pub use skep_cluster::api::{DnsSolver, ProxyOptionList, ProxyOptions, ProxyOptionsChange};
+pub use skep_cluster::api::{ProxyOptionList, ProxyOptions, ProxyOptionsChange};
 pub use skep_cluster::executor::is_staging_directory;
 
-use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::Result;
 
 impl Swarm {
-    /// The proxy's options. [`Swarm::change_with_proxy_options`] sets them.
+    /// The proxy's options. [`Swarm::change`] sets them.
     ///
     /// # Errors
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
-        match self.client().get_proxy_options(GetProxyOptionsRequest {}).await {
-            // A manager runs an older skep version that does not support proxy options. No option can have been set in that case, so return
-            // the defaults.
-            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(ProxyOptions::default()),
-            options_result => Ok(options_result?),
-        }
+        Ok(self.client().get_proxy_options(GetProxyOptionsRequest {}).await?)
     }
 }
 

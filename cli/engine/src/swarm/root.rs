@@ -78,7 +78,7 @@ pub struct Rotation {
 
 impl Rotation {
     /// Whether the old root CA is no longer in use.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.roots == self.nodes && self.certificates == self.nodes
     }
 

@@ -58,35 +58,8 @@ pub struct ListedRoute {
     pub error: String,
     /// Whether the route comes from Traefik labels.
     pub from_labels: bool,
-}
-
-/// The result of [`Swarm::list_protected_routes`].
-#[derive(Debug, Clone, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-#[non_exhaustive]
-pub struct ProtectedRoutes {
-    /// The routes, sorted by host and path.
-    pub routes: Vec<ProtectedRoute>,
-    /// As in [`ListedRoutes`].
-    pub warnings: Vec<String>,
-}
-
-/// A route with its protection.
-#[derive(Debug, Clone, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-#[non_exhaustive]
-pub struct ProtectedRoute {
-    /// The route and its state.
-    #[serde(flatten)]
-    pub route: ListedRoute,
     /// Its passwords, forward authentications and allow lists, or `none`. Empty if they are unknown.
     pub protection: String,
-}
-
-impl From<ProtectedRoutes> for ListedRoutes {
-    fn from(list: ProtectedRoutes) -> Self {
-        Self { routes: list.routes.into_iter().map(|it| it.route).collect(), warnings: list.warnings }
-    }
 }
 
 impl From<RouteStatus> for ListedRoute {
@@ -102,71 +75,55 @@ impl From<RouteStatus> for ListedRoute {
             expires_at: timestamp(status.expires_at_ns),
             error: status.error,
             from_labels: status.from_labels,
+            protection: status.protection,
         }
     }
 }
 
 impl Swarm {
-    /// Lists the routes that match the filters `error` (a boolean), `host`, `name` (a prefix), `service` and `tls`.
+    /// Lists the routes that match the filters `error` (a boolean), `host`, `name` (a prefix), `service` and `tls`. With `should_probe`, it
+    /// also connects to the tasks of converged services. If all tasks refuse connections on a port, that is the error of the routes to it.
     ///
     /// # Errors
     /// [`crate::ErrorKind::BadArgument`] for an invalid filter, [`crate::ErrorKind::NotAManager`].
-    pub async fn list_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
-        self.list_protected_routes(filters, false).await.map(Into::into)
-    }
-
-    /// As [`Swarm::list_routes`], but also connects to the tasks of converged services. If all tasks refuse connections on a port, the
-    /// routes to that port report this as their error.
-    ///
-    /// # Errors
-    /// Same errors as [`Swarm::list_routes`].
-    pub async fn list_and_probe_routes(&self, filters: &Filters) -> Result<ListedRoutes> {
-        self.list_protected_routes(filters, true).await.map(Into::into)
-    }
-
-    /// As [`Swarm::list_routes`] or, with `should_probe`, as [`Swarm::list_and_probe_routes`], with each route's protection.
-    ///
-    /// # Errors
-    /// Same errors as [`Swarm::list_routes`].
-    pub async fn list_protected_routes(&self, filters: &Filters, should_probe: bool) -> Result<ProtectedRoutes> {
+    pub async fn list_routes(&self, filters: &Filters, should_probe: bool) -> Result<ListedRoutes> {
         filters.reject_unknown_keys(&["error", "host", "name", "service", "tls"])?;
         filters.validate_values("tls", &["acme", "internal", "secret", "off"])?;
         let has_error = filters.flag("error")?;
-        let matches_filters = |ProtectedRoute { route, .. }: &ProtectedRoute| {
+        let matches_filters = |route: &ListedRoute| {
             filters.any_value_matches("host", |host| route.host.eq_ignore_ascii_case(host))
                 && filters.any_value_matches("name", |name| route.name.starts_with(name))
                 && filters
                     .any_value_matches("service", |service| route.service == service || route.service_id == service)
                 && filters.any_value_matches("tls", |tls_source| route.tls.starts_with(tls_source))
         };
-        let (route_list, protections) = self.client().list_protected_routes().await?;
-        let routes = route_list.routes.into_iter().zip(protections);
-        let routes = routes.map(|(status, protection)| ProtectedRoute { route: status.into(), protection });
+        let route_list = self.client().list_routes().await?;
+        let routes = route_list.routes.into_iter().map(ListedRoute::from);
         let mut route_list =
-            ProtectedRoutes { routes: routes.filter(matches_filters).collect(), warnings: route_list.warnings };
+            ListedRoutes { routes: routes.filter(matches_filters).collect(), warnings: route_list.warnings };
         if should_probe && let Err(reason) = self.mark_refused_routes(&mut route_list.routes).await {
             route_list.warnings.push(format!("cannot check the ports of the routes: {reason}"));
         }
         if should_probe && let Err(reason) = self.mark_failing_routes(&mut route_list.routes).await {
             route_list.warnings.push(format!("cannot check the requests of the routes: {reason}"));
         }
-        route_list.routes.retain(|it| has_error.is_none_or(|has_error| has_error != it.route.error.is_empty()));
+        route_list.routes.retain(|it| has_error.is_none_or(|has_error| has_error != it.error.is_empty()));
         Ok(route_list)
     }
 
     /// Adds what `status` knows, such as failed requests.
-    async fn mark_failing_routes(&self, routes: &mut [ProtectedRoute]) -> std::result::Result<(), String> {
+    async fn mark_failing_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
         let status = self.client().get_status(GetStatusRequest::default()).await.map_err(|error| error.to_string())?;
         let problems = Vec::from_iter(status.problems.iter().filter(|problem| problem.kind == Kind::Route.name()));
-        for route in routes.iter_mut().map(|it| &mut it.route).filter(|route| route.error.is_empty()) {
+        for route in routes.iter_mut().filter(|route| route.error.is_empty()) {
             let problem = problems.iter().find(|it| it.object == route.name && it.service_id == route.service_id);
             route.error.extend(problem.map(|it| it.cause.as_str()));
         }
         Ok(())
     }
 
-    async fn mark_refused_routes(&self, routes: &mut [ProtectedRoute]) -> std::result::Result<(), String> {
-        let served_routes = routes.iter().map(|it| &it.route).filter(|route| route.tasks > 0 && route.error.is_empty());
+    async fn mark_refused_routes(&self, routes: &mut [ListedRoute]) -> std::result::Result<(), String> {
+        let served_routes = routes.iter().filter(|route| route.tasks > 0 && route.error.is_empty());
         let ids = Vec::from_iter(served_routes.map(|route| route.service_id.clone()).collect::<BTreeSet<_>>());
         if ids.is_empty() {
             return Ok(());
@@ -175,17 +132,18 @@ impl Swarm {
             Ok(result) => result.map_err(|error| error.to_string())?,
             Err(_) => return Err("their tasks did not answer in time".into()),
         };
-        for route in routes.iter_mut().map(|it| &mut it.route).filter(|route| route.error.is_empty()) {
+        for route in routes.iter_mut().filter(|route| route.error.is_empty()) {
             route.error.extend(refused_ports.get(&(route.service_id.clone(), route.port.unwrap_or(0))).cloned());
         }
         Ok(())
     }
 
     /// Serves a route as the specs declare it now. Drops its kept protection or, if it has none, the meanings of its short names.
+    /// Returns the leader's warnings.
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if there is no such route, [`crate::ErrorKind::NotAManager`].
-    pub async fn accept_route(&self, name: &str) -> Result<()> {
+    pub async fn accept_route(&self, name: &str) -> Result<Vec<String>> {
         Ok(self.client().accept_route(name).await?)
     }
 

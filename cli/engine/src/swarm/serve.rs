@@ -57,6 +57,10 @@ pub struct AgentOptions {
     pub stays: bool,
     /// Where the agent serves metrics; `None` disables them.
     pub metrics: Option<MetricsAddress>,
+    /// The file from which the agent was started, if `swarm upgrade` may replace it.
+    pub binary: Option<PathBuf>,
+    /// When the agent removes unused images; `None` keeps them.
+    pub image_gc: Option<ImageGcPolicy>,
     /// Called once the agent accepts commands.
     pub started: Box<dyn FnOnce() + Send>,
 }
@@ -77,40 +81,18 @@ impl Engine {
     /// # Errors
     /// [`crate::ErrorKind::Forbidden`] for non-root callers, [`crate::ErrorKind::Conflict`] if another agent runs;
     /// this host's containers cannot be read or watched, or the node's files cannot be used.
-    pub async fn serve_swarm(&self, agent_options: AgentOptions) -> Result<()> {
-        self.run_swarm_agent(agent_options, None, None).await
+    pub async fn serve_swarm(&self, options: AgentOptions) -> Result<AgentExit> {
+        let binary = options.binary.clone().map(|path| Arc::new(AgentBinary::for_node(path, self.roots().clone())));
+        self.run_swarm_agent(options, binary.clone()).await?;
+        Ok(if binary.is_some_and(|binary| binary.restart.is_cancelled()) {
+            AgentExit::Restart
+        } else {
+            AgentExit::Stopped
+        })
     }
 
-    /// As [`Self::serve_swarm`], for an agent that was started from the file `binary`, which `swarm upgrade` may replace.
-    ///
-    /// # Errors
-    /// As [`Self::serve_swarm`].
-    pub async fn serve_swarm_from(&self, agent_options: AgentOptions, binary: PathBuf) -> Result<AgentExit> {
-        self.serve_swarm_with_image_gc(agent_options, binary, None).await
-    }
-
-    /// Runs the swarm agent like [`Self::serve_swarm_from`]. If an image garbage collection policy is passed, the agent also removes unused
-    /// images when the disk is nearly full.
-    ///
-    /// # Errors
-    /// As [`Self::serve_swarm`].
-    pub async fn serve_swarm_with_image_gc(
-        &self,
-        options: AgentOptions,
-        binary: PathBuf,
-        image_gc: Option<ImageGcPolicy>,
-    ) -> Result<AgentExit> {
-        let binary = Arc::new(AgentBinary::for_node(binary, self.roots().clone()));
-        self.run_swarm_agent(options, Some(binary.clone()), image_gc).await?;
-        Ok(if binary.restart.is_cancelled() { AgentExit::Restart } else { AgentExit::Stopped })
-    }
-
-    async fn run_swarm_agent(
-        &self,
-        options: AgentOptions,
-        agent_binary: Option<Arc<AgentBinary>>,
-        image_gc: Option<ImageGcPolicy>,
-    ) -> Result<()> {
+    async fn run_swarm_agent(&self, options: AgentOptions, agent_binary: Option<Arc<AgentBinary>>) -> Result<()> {
+        let image_gc = options.image_gc;
         // Validate now, so that the error reaches the caller instead of the log.
         AdvertisedState::default().apply_changes(&options.advertised)?;
         let agent_metrics = match &options.metrics {
@@ -119,6 +101,7 @@ impl Engine {
         };
         let engine = self.clone();
         let (runtime, executor) = run_blocking(move || {
+            engine.check_containers_not_too_old()?;
             let runtime = engine.runtime()?;
             restart_containers_after_reboot(&runtime);
             let executor = NodeExecutor::new(runtime.clone(), options.registries).map_err(Error::Watch)?;
@@ -144,8 +127,7 @@ impl Engine {
             idle_exit: options.exit_when_idle,
             stays: options.stays,
             timing: options.time_scale.map_or_else(Timing::default, Timing::scaled),
-            surroundings: AgentEnv { measures: agent_metrics.clone(), ..AgentEnv::system() }
-                .with_liveness(liveness().clone()),
+            env: AgentEnv { measures: agent_metrics.clone(), ..AgentEnv::system() }.with_liveness(liveness().clone()),
             vitals: Vitals::default(),
         };
         let mut background_tasks = tokio::task::JoinSet::new();

@@ -159,7 +159,11 @@ pub(super) fn parse_default_log_driver(requested_driver: Option<&Driver>) -> Res
 pub(super) fn parse_placement_strategy(
     orchestration: &docker::Orchestration,
 ) -> Result<Option<api::PlacementStrategy>> {
-    orchestration.placement_strategy.as_deref().map(|name| PlacementStrategy::of_word(name).map(Into::into)).transpose()
+    orchestration
+        .placement_strategy
+        .as_deref()
+        .map(|name| PlacementStrategy::from_name(name).map(Into::into))
+        .transpose()
 }
 
 fn merge_cluster_spec(current_spec: ClusterSpec, requested_spec: &docker::SwarmSpec) -> Result<ClusterSpec> {

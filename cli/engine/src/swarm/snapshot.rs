@@ -60,19 +60,12 @@ fn write_private_file(path: &Path, content: &[u8]) -> Result<()> {
         .map_err(|error| Error::new(ErrorKind::Internal, format!("{error}: {}", error.source)))
 }
 
-/// Describes the snapshot at `path`. With its key, also verifies that it can be restored.
+/// Describes the snapshot at `path`. With its key, which may be [locked](is_key_locked), also verifies that it can be restored.
 ///
 /// # Errors
-/// [`crate::ErrorKind::BadArgument`] if the snapshot is unreadable or corrupt, or the key does not decrypt it.
-pub fn describe(path: &Path, key: Option<&Path>) -> Result<Description> {
-    describe_with_unlock_key(path, key, None)
-}
-
-/// Describes a snapshot like [`describe`], with a key file that may be [locked](is_key_locked).
-///
-/// # Errors
-/// As [`describe`]; also if the unlock key is needed, and is missing or wrong.
-pub fn describe_with_unlock_key(path: &Path, key: Option<&Path>, unlock_key: Option<&str>) -> Result<Description> {
+/// [`crate::ErrorKind::BadArgument`] if the snapshot is unreadable or corrupt, if the key does not decrypt it, or if the unlock key
+/// is needed, and is missing or wrong.
+pub fn describe(path: &Path, key: Option<&Path>, unlock_key: Option<&str>) -> Result<Description> {
     describe_file(path, key.map(|key| read_key(key, unlock_key)).transpose()?.as_deref())
 }
 
@@ -84,7 +77,7 @@ pub fn is_key_locked(path: &Path) -> Result<bool> {
     Ok(backup::is_key_locked(&read_file(path)?))
 }
 
-/// Copies the snapshot key from the file `key` to the new file `output`, unencrypted, which is the form that skep 0.2.0 reads.
+/// Copies the snapshot key from the file `key` to the new file `output`, unencrypted.
 ///
 /// # Errors
 /// The unlock key is missing or wrong, `key` is not a key file, or `output` exists or cannot be written.
@@ -177,20 +170,12 @@ impl Swarm {
 }
 
 impl Engine {
-    /// Creates a swarm from a snapshot, with this node as its only manager.
+    /// Creates a swarm from a snapshot, with this node as its only manager. The key file may be [locked](is_key_locked).
     ///
     /// # Errors
-    /// [`crate::ErrorKind::BadArgument`] if the snapshot is unusable, [`crate::ErrorKind::Conflict`] if this node is in
+    /// [`crate::ErrorKind::BadArgument`] if the snapshot or a key is unusable, [`crate::ErrorKind::Conflict`] if this node is in
     /// a swarm and `force` is not set, or the agent's error.
-    pub async fn swarm_restore(&self, restore: &Restore, program: &AgentProgram) -> Result<Founded> {
-        self.swarm_restore_with_unlock_key(restore, None, program).await
-    }
-
-    /// Restores a swarm like [`Engine::swarm_restore`], with a key file that may be [locked](is_key_locked).
-    ///
-    /// # Errors
-    /// As [`Engine::swarm_restore`]; also if the unlock key is needed, and is missing or wrong.
-    pub async fn swarm_restore_with_unlock_key(
+    pub async fn swarm_restore(
         &self,
         restore_options: &Restore,
         unlock_key: Option<&str>,

@@ -17,7 +17,6 @@ const PENDING_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Which problems to list. A problem must match one value of each list that is not empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ProblemFilter {
     /// The kinds of swarm problems that this filter matches.
     pub kinds: Vec<Kind>,
@@ -33,7 +32,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`ErrorKind::NotInSwarm`] outside a swarm, [`ErrorKind::NotAManager`] on a worker, [`ErrorKind::Unavailable`] if the agent does not
-    /// answer, and [`ErrorKind::NotSupported`] if the leader runs an older release.
+    /// answer.
     pub async fn swarm_status(&self, with_details: bool) -> Result<GetStatusResponse> {
         let status = self.unmerged_status(with_details).await?;
         Ok(GetStatusResponse { problems: merge(status.problems), ..status })

@@ -12,12 +12,14 @@ use skep_cluster::api::{BinaryStatus, QuorumRequest};
 use skep_cluster::executor::Rollback;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::too_old::RESTART_CONTAINERS;
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::Node;
 use crate::error::{Error, Result, chain_of};
 use crate::nodes::ListNodes;
 use crate::release::{Binary, Release};
+use skep_common::release::series;
 
 /// How many nodes are asked for their status at a time, and how long each may take.
 const STATUS_CONCURRENCY: usize = 32;
@@ -70,11 +72,10 @@ pub struct Step {
 
 /// The steps of an upgrade, and what the operator should know before it.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Plan {
     /// One upgrade step for each node, in upgrade order.
     pub steps: Vec<Step>,
-    /// Warnings about nodes that cannot roll back, and about nodes that have rolled back.
+    /// Warnings about nodes that have rolled back, or that run another build of the release.
     pub warnings: Vec<String>,
 }
 
@@ -89,16 +90,11 @@ impl Swarm {
     /// Asks every node which binary it has, verifies the release, and returns the steps in order. Changes nothing.
     ///
     /// # Errors
-    /// A node that is Ready does not answer, or the release is damaged or lacks a node's architecture.
-    pub async fn plan_upgrade(&self, release: &Release) -> Result<Vec<Step>> {
-        Ok(self.plan_upgrade_with_warnings(release).await?.steps)
-    }
-
-    /// Plans like [`Self::plan_upgrade`], and also returns warnings.
-    ///
-    /// # Errors
-    /// As [`Self::plan_upgrade`].
-    pub async fn plan_upgrade_with_warnings(&self, release: &Release) -> Result<Plan> {
+    /// A node or a container is too old for the release, a node that is Ready does not answer, or the release is damaged or lacks a
+    /// node's architecture.
+    pub async fn plan_upgrade(&self, release: &Release) -> Result<Plan> {
+        self.check_nodes_not_too_old().await?;
+        self.engine().check_containers_not_too_old()?;
         let is_autolocked = self.fetch_cluster_object().await?.spec.is_some_and(|spec| spec.autolock);
         let nodes = stream::iter(self.list_nodes(&ListNodes::default()).await?);
         let fetch_status = |node: Node| async move {
@@ -111,16 +107,8 @@ impl Swarm {
             let upgrade_rank = node_upgrade_rank(&node);
             let action = match status.transpose()? {
                 None => Action::Skip("it is down; run the upgrade again when it is back".to_owned()),
-                Some(None) => Action::Skip(
-                    "its version cannot be upgraded remotely; install the release there and restart its agent"
-                        .to_owned(),
-                ),
-                // Skip a node whose skep binary was removed, for example by a package installation, if its agent has no upgrade rollback
-                // support. That agent would recreate the removed file, which would shadow the package's binary.
-                Some(Some((status, Rollback::Unsupported))) if status.installed_sha256.is_empty() => Action::Skip(
-                    "its binary was removed, as by a package; run `systemctl restart skep-agent` there".to_owned(),
-                ),
-                Some(Some((status, rollback_state))) => {
+                Some((status, rollback_state)) => {
+                    check_containers_survive(&node, &status, release.version())?;
                     let binary = match binaries_by_arch.entry(status.architecture.clone()) {
                         Entry::Occupied(cached_binary) => cached_binary.into_mut(),
                         Entry::Vacant(vacant) => vacant.insert(release.binary(&status.architecture)?),
@@ -132,7 +120,7 @@ impl Swarm {
                         is_autolocked && upgrade_rank != Rank::Worker,
                     );
                     let warnings = [
-                        rollback_warning(&status, &rollback_state, &action),
+                        rollback_warning(&status, &rollback_state),
                         other_build_warning(&status, release.version(), binary),
                     ];
                     upgrade_plan
@@ -164,15 +152,8 @@ impl Swarm {
         let (Action::Install(binary) | Action::Restart(binary)) = &upgrade_step.action else { return Ok(()) };
         let timeout_error =
             |problem: &str| Error::new(ErrorKind::Timeout, format!("{problem} within {} s", time_limit.as_secs()));
-        let status = self.fetch_upgrade_status(&upgrade_step.node_id).await?;
-        let (wait_timeout, recovery_hint) =
-            match status.is_some_and(|(_, rollback_state)| rollback_state != Rollback::Unsupported) {
-                true => (
-                    time_limit.saturating_add(ROLLBACK_TIMEOUT),
-                    "see `journalctl -u skep-agent -u skep-upgrade-watchdog` there",
-                ),
-                false => (time_limit, "its old version has no rollback, so see `journalctl -u skep-agent` there"),
-            };
+        let wait_timeout = time_limit.saturating_add(ROLLBACK_TIMEOUT);
+        let recovery_hint = "see `journalctl -u skep-agent -u skep-upgrade-watchdog` there";
         if matches!(upgrade_step.action, Action::Install(_)) {
             // Check the quorum before the transfer too, so that a failed check leaves no untested binary installed.
             self.require_quorum_without(upgrade_step).await?;
@@ -181,7 +162,7 @@ impl Swarm {
             timeout(time_limit, install_call).await.map_err(|_| timeout_error("the binary was not transferred"))??;
         }
         self.require_quorum_without(upgrade_step).await?;
-        let restart_call = self.client().restart_agent_within(&upgrade_step.node_id, time_limit);
+        let restart_call = self.client().restart_agent(&upgrade_step.node_id, time_limit);
         match timeout(wait_timeout, restart_call).await.map_err(|_| timeout_error("it did not answer"))? {
             // Ignore `Unavailable`, because the agent may exit before it has sent its response.
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
@@ -217,17 +198,17 @@ impl Swarm {
         Err(Error::new(ErrorKind::Unavailable, format!("{failure}; see `journalctl -u skep-agent` there")))
     }
 
-    async fn fetch_upgrade_status(&self, node_id: &str) -> Result<Option<(BinaryStatus, Rollback)>> {
+    async fn fetch_upgrade_status(&self, node_id: &str) -> Result<(BinaryStatus, Rollback)> {
         let status = timeout(STATUS_TIMEOUT, self.client().upgrade_status(node_id)).await;
         Ok(status.map_err(|_| Error::new(ErrorKind::Timeout, "no answer in time"))??)
     }
 
     /// Fetches the node's upgrade status. If an interrupted command left an upgrade in progress there, first waits for its outcome.
-    async fn fetch_settled_status(&self, node: &Node) -> Result<Option<(BinaryStatus, Rollback)>> {
+    async fn fetch_settled_status(&self, node: &Node) -> Result<(BinaryStatus, Rollback)> {
         let (name, started_at) = (node.hostname(), Instant::now());
         while started_at.elapsed() < STATUS_TIMEOUT {
             match self.fetch_upgrade_status(&node.id).await {
-                Ok(Some((_, Rollback::Armed))) => sleep(POLL_INTERVAL).await,
+                Ok((_, Rollback::Armed)) => sleep(POLL_INTERVAL).await,
                 Ok(upgrade_status) => return Ok(upgrade_status),
                 Err(error) => {
                     return Err(
@@ -256,9 +237,7 @@ impl Swarm {
 
     async fn fetch_progress(&self, upgrade_step: &Step, binary: &Binary) -> Result<Progress> {
         let report_waiting = |state: &str| Ok(Progress::Waiting(state.to_owned()));
-        let Some((status, rollback_state)) = self.fetch_upgrade_status(&upgrade_step.node_id).await? else {
-            return report_waiting("its agent does not report its binary");
-        };
+        let (status, rollback_state) = self.fetch_upgrade_status(&upgrade_step.node_id).await?;
         if let Rollback::Performed(reason) = &rollback_state {
             let message = describe_rollback(&status, reason);
             return match status.is_connected {
@@ -313,15 +292,21 @@ fn describe_rollback(status: &BinaryStatus, reason: &str) -> String {
     format!("rolled back to {}, because {reason}{}", status.version, if status.is_packaged { package_hint } else { "" })
 }
 
-fn rollback_warning(status: &BinaryStatus, rollback: &Rollback, action: &Action) -> Option<String> {
-    match (rollback, action) {
-        (Rollback::Unsupported, Action::Install(_) | Action::Restart(_)) => Some(format!(
-            "its agent ({}) has no rollback: if the new one fails, reinstall the old version there",
-            status.version
-        )),
-        (Rollback::Performed(reason), _) => Some(format!("its last upgrade was {}", describe_rollback(status, reason))),
-        _ => None,
+/// Fails if the release is the next one, which does not work with the containers that the node has kept from the one before its own.
+fn check_containers_survive(node: &Node, status: &BinaryStatus, version: &str) -> Result<()> {
+    if status.outdated_containers.is_empty() || series(version) <= series(&status.version) {
+        return Ok(());
     }
+    Err(Error::conflict(format!(
+        "containers {} on node {} were started by a release that is too old for {version}: {RESTART_CONTAINERS}",
+        status.outdated_containers.join(", "),
+        node.hostname()
+    )))
+}
+
+fn rollback_warning(status: &BinaryStatus, rollback: &Rollback) -> Option<String> {
+    let Rollback::Performed(reason) = rollback else { return None };
+    Some(format!("its last upgrade was {}", describe_rollback(status, reason)))
 }
 
 fn other_build_warning(status: &BinaryStatus, version: &str, binary: &Binary) -> Option<String> {

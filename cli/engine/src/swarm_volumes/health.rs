@@ -2,49 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation, VolumePhase};
+use skep_cluster::api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation};
 
 /// When the last successful backup of this copy of a volume started, and the problems of its backups in all backup targets.
 pub(super) fn backups_of_copy(volume_listing: &ListVolumesResponse, copy: &VolumeCopy) -> (Option<i64>, Vec<String>) {
-    if reports_health(volume_listing) {
-        let backup_health = volume_listing.health.iter().filter(|backup_health| backup_health.copy_id == copy.id);
-        return (
-            backup_health.clone().map(|target_health| target_health.last_good_ns).max(),
-            backup_health.map(|target_health| target_health.problem.clone()).collect(),
-        );
-    }
-    let backup_series = copy.series();
-    let backs_up_copy = |operation: &&VolumeOperation| {
-        operation.is_backup() && operation.volumes.contains(&copy.name) && operation.series == backup_series
-    };
-    let successful_runs = volume_listing
-        .operations
-        .iter()
-        .filter(backs_up_copy)
-        .filter(|operation| operation.phase() == VolumePhase::Complete);
-    let failed_runs = last_failures(&volume_listing.operations).filter(backs_up_copy);
+    let backup_health = volume_listing.health.iter().filter(|backup_health| backup_health.copy_id == copy.id);
     (
-        successful_runs.map(|operation| operation.started_ns).max(),
-        failed_runs.map(|operation| format!("backup failed: {}", operation.error)).collect(),
+        backup_health.clone().map(|target_health| target_health.last_good_ns).max(),
+        backup_health.map(|target_health| target_health.problem.clone()).collect(),
     )
 }
 
 /// The current backup problems, each keyed by the ID of the volume operation with which it is shown.
 pub(super) fn problems_by_operation(volume_listing: &ListVolumesResponse) -> BTreeMap<&str, &str> {
-    if !reports_health(volume_listing) {
-        return last_failures(&volume_listing.operations)
-            .map(|failed_backup| (&*failed_backup.id, &*failed_backup.error))
-            .collect();
-    }
     let unhealthy_backups = volume_listing.health.iter().filter(|health| !health.problem.is_empty());
     unhealthy_backups
         .filter_map(|health| Some((operation_for(health, &volume_listing.operations)?, &*health.problem)))
         .collect()
-}
-
-/// Whether the leader reports backup health. Release 0.2.0 does not, so health has to be derived from its operations here.
-fn reports_health(volume_listing: &ListVolumesResponse) -> bool {
-    volume_listing.role.is_some()
 }
 
 /// Returns the ID of the volume operation to show a backup problem on. This is the operation that detected the problem, if known, and
@@ -72,26 +46,14 @@ fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]
         .map(|volume_operation| &*volume_operation.id)
 }
 
-/// Returns the failed backup operations that are still the most recent finished run of their backup.
-fn last_failures(operations: &[VolumeOperation]) -> impl Iterator<Item = &VolumeOperation> {
-    operations.iter().filter(|operation| {
-        operation.is_backup()
-            && operation.phase() == VolumePhase::Failed
-            && !operations.iter().any(|other_operation| {
-                other_operation.history_key() == operation.history_key()
-                    && other_operation.ended_ns > operation.ended_ns
-            })
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::{BackupRole, OperationPurpose};
+    use skep_cluster::api::{OperationPurpose, VolumePhase};
 
     use super::*;
 
     #[test]
-    fn volume_backup_health_uses_leader_report_and_falls_back_to_operation_history() {
+    fn volume_backup_health_uses_leader_report() {
         let copy = |node| VolumeCopy { id: VolumeCopy::id_of("data", node), name: "data".into(), ..Default::default() };
         let run = |(phase, time_ns): (VolumePhase, i64)| VolumeOperation {
             id: format!("{phase:?}"),
@@ -105,10 +67,6 @@ mod tests {
         };
         let runs = [(VolumePhase::Complete, 1), (VolumePhase::Scheduled, 0), (VolumePhase::Failed, 2)];
         let mut state = ListVolumesResponse { operations: runs.map(run).into(), ..Default::default() };
-        assert_eq!(backups_of_copy(&state, &copy("a")), (Some(1), vec!["backup failed: full".into()]));
-        assert_eq!(problems_by_operation(&state), [("Failed", "full")].into());
-
-        state.role = Some(BackupRole::default());
         state.health.push(BackupHealth {
             volume: "data".into(),
             copy_id: copy("a").id,

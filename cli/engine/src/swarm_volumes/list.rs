@@ -46,7 +46,6 @@ pub struct NodeVolume {
 
 /// A volume on one node, with the ID of the data that the swarm expects it to hold.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct IdentifiedVolume {
     /// The volume's details, as listed by `volume ls --all-nodes`.
     pub volume: NodeVolume,

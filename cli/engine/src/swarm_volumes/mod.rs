@@ -12,9 +12,9 @@ mod warnings;
 pub use list::{IdentifiedVolume, NodeVolume, SwarmVolumes};
 pub use operations::{Operation, Outcome};
 pub use skep_cluster::api::{
-    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, BackupTarget, CatalogEntry, CheckReport,
-    ListCatalogResponse, OperationDetails, RestoreItem, SnapshotRemoval, StartCheckRequest, StartOperationRequest,
-    StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, VolumeOperationKind,
+    BackupConsistency, BackupPolicy, BackupRetention, BackupTarget, CatalogEntry, CheckReport, ListCatalogResponse,
+    OperationDetails, RestoreItem, SnapshotRemoval, StartCheckRequest, StartOperationRequest, StartRestoreRequest,
+    StartRestoreResponse, StartVerificationRequest, VolumeOperationKind,
 };
 pub use snapshots::SnapshotSummary;
 pub use warnings::NodeDeparture;

@@ -53,11 +53,10 @@ pub struct Operation {
 
 /// The result of a finished volume operation, such as a move, backup or restore.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Outcome {
     /// The operation's final state.
     pub operation: Operation,
-    /// The operation's snapshots, report and output. Empty while a manager runs release 0.2.0.
+    /// The operation's snapshots, report and output.
     pub details: OperationDetails,
     /// Whether the operation ended without failing.
     pub is_complete: bool,
@@ -104,20 +103,16 @@ impl Swarm {
         Ok(self.client().start_operation(request).await?.ids)
     }
 
-    /// Waits for a volume operation to end, across leader changes. Until then, calls `on_progress` with each change.
-    ///
-    /// # Errors
-    /// The operation has failed, or the managers stay unreachable.
-    pub async fn wait_for_volume_operation(&self, id: &str, on_progress: impl FnMut(&Operation)) -> Result<Operation> {
-        let outcome = self.wait_for_outcome(id, on_progress).await?;
-        outcome.check().map(|()| outcome.operation)
-    }
-
-    /// As [`Self::wait_for_volume_operation`], but also returns an operation that has failed, and its details.
+    /// Waits for a volume operation to end, across leader changes, and returns it with its details, also if it has failed. Until then, calls
+    /// `on_progress` with each change.
     ///
     /// # Errors
     /// The managers stay unreachable.
-    pub async fn wait_for_outcome(&self, id: &str, mut on_progress: impl FnMut(&Operation)) -> Result<Outcome> {
+    pub async fn wait_for_volume_operation(
+        &self,
+        id: &str,
+        mut on_progress: impl FnMut(&Operation),
+    ) -> Result<Outcome> {
         let hostnames = self.hostnames_by_id().await?;
         let (mut last_reported, mut ended_at) = (Operation::default(), None);
         let fetch_operation = || self.client().get_operation(OperationRequest { r#ref: id.to_owned() });
@@ -154,10 +149,7 @@ impl Swarm {
             Err(error) if error.is_retryable() => retry_request(error, fetch_details).await,
             response => response,
         };
-        match response {
-            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(OperationDetails::default()),
-            response => Ok(response?.details.unwrap_or_default()),
-        }
+        Ok(response?.details.unwrap_or_default())
     }
 
     /// Cancels an operation, given its ID or its volume. Returns its ID.

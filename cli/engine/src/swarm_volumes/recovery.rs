@@ -6,30 +6,16 @@ use skep_cluster::api::{
     StartVerificationRequest,
 };
 
+use crate::Result;
 use crate::client::Swarm;
-use crate::{ErrorKind, Result};
 
 impl Swarm {
-    /// Chooses the snapshots of a restore, and queues it unless it is a dry run. A leader of release 0.2.0 does not return the chosen
-    /// snapshots.
+    /// Chooses the snapshots of a restore, and queues it unless it is a dry run.
     ///
     /// # Errors
     /// No snapshot matches, the request matches several origins (chains of snapshots), or the managers refuse the request.
     pub async fn start_restore(&self, request: StartRestoreRequest) -> Result<StartRestoreResponse> {
-        let has_new_options = request.is_dry_run || request.is_single_volume || !request.origin.is_empty();
-        match self.client().start_restore(request.clone()).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported && !has_new_options => {
-                let id = self.start_volume_operation(request.restore.unwrap_or_default()).await?.concat();
-                let old_manager_warning =
-                    "a manager runs an older release, so the restore may ignore origins and the task's other volumes";
-                Ok(StartRestoreResponse {
-                    id,
-                    notes: vec![old_manager_warning.to_owned()],
-                    ..StartRestoreResponse::default()
-                })
-            }
-            response => Ok(response?),
-        }
+        Ok(self.client().start_restore(request).await?)
     }
 
     /// Queues an integrity check of a backup target's repository. Returns the operation's ID.

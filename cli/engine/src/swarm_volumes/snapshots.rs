@@ -8,13 +8,12 @@ use skep_cluster::api::{
 };
 use skep_cluster::catalog::Snapshot;
 
+use crate::Result;
 use crate::client::Swarm;
 use crate::time::timestamp;
-use crate::{ErrorKind, Result};
 
-/// A snapshot and the source of its data. Fields that release 0.2.0 did not record are empty.
+/// A snapshot and the source of its data. Fields that the snapshot does not record are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SnapshotSummary {
     /// The snapshot's ID.
     pub id: String,
@@ -95,18 +94,12 @@ impl Swarm {
         Ok(self.client().remove_snapshots(request).await?.removed)
     }
 
-    /// Lists snapshots like [`Self::list_backups`], and also reports each snapshot's origin and whether it is damaged, unless the leader
-    /// runs release 0.2.0.
+    /// Lists a target's snapshots, with the origin of each and whether it is damaged.
     ///
     /// # Errors
     /// There is no such target, or the leader cannot read the repository.
     pub async fn list_backup_snapshots(&self, target: &str) -> Result<Vec<SnapshotSummary>> {
-        match self.client().list_catalog(BackupTargetRequest { name: target.to_owned() }).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => {
-                Ok(self.list_backups(target).await?.into_iter().map(SnapshotSummary::from).collect())
-            }
-            catalog => Ok(SnapshotSummary::list(&catalog?)),
-        }
+        Ok(SnapshotSummary::list(&self.client().list_catalog(BackupTargetRequest { name: target.to_owned() }).await?))
     }
 }
 

@@ -1,8 +1,6 @@
 //! Backup targets: the restic repositories that the swarm knows by name.
 
-use skep_cluster::api::{
-    BackupSnapshot, BackupTarget, BackupTargetRequest, ListVolumesRequest, PutBackupTargetRequest,
-};
+use skep_cluster::api::{BackupTarget, BackupTargetRequest, ListVolumesRequest, PutBackupTargetRequest};
 
 use crate::Result;
 use crate::client::Swarm;
@@ -34,13 +32,5 @@ impl Swarm {
     pub async fn remove_backup_target(&self, name: &str) -> Result<()> {
         self.client().remove_backup_target(BackupTargetRequest { name: name.to_owned() }).await?;
         Ok(())
-    }
-
-    /// The snapshots in a backup target's repository, oldest first.
-    ///
-    /// # Errors
-    /// There is no such target, or the leader cannot read the repository.
-    pub async fn list_backups(&self, target: &str) -> Result<Vec<BackupSnapshot>> {
-        Ok(self.client().list_backups(BackupTargetRequest { name: target.to_owned() }).await?.snapshots)
     }
 }

@@ -1,7 +1,6 @@
 //! Warns about the slots whose data is on a node that is drained or removed.
 
 use skep_cluster::api::{ListVolumesRequest, VolumeCopy, VolumeUser};
-use skep_common::ErrorKind;
 
 use crate::Result;
 use crate::client::Swarm;
@@ -22,11 +21,7 @@ impl Swarm {
     /// # Errors
     /// The managers are unreachable.
     pub async fn data_left_on_node(&self, node: &str, departure: NodeDeparture) -> Result<Vec<String>> {
-        let volumes = match self.client().list_volumes(ListVolumesRequest {}).await {
-            // Managers of 0.1.0 keep no records of volumes.
-            Err(error) if error.kind() == ErrorKind::NotSupported => return Ok(Vec::new()),
-            list_result => list_result?.volumes,
-        };
+        let volumes = self.client().list_volumes(ListVolumesRequest {}).await?.volumes;
         // The drain or removal itself reports an unknown node, with Docker's message.
         let Ok(node) = self.node(node).await else { return Ok(Vec::new()) };
         let mut warnings = Vec::new();

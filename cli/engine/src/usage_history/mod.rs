@@ -32,7 +32,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node, service or route whose history is fetched, by name or ID.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum HistoryOf<'a> {
     /// The whole machine, including processes outside containers.
     Node(&'a str),
@@ -45,7 +44,6 @@ pub enum HistoryOf<'a> {
 /// The CPU and memory use of a node or service over the last 24 hours.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct UsageHistory {
     /// The time of the first data point, in milliseconds since the epoch by the caller's clock. The last data point is the present.
     pub start_ms: i64,
@@ -60,7 +58,6 @@ pub struct UsageHistory {
 /// CPU and memory usage at one point in time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct UsagePoint {
     /// Mean CPU use over the interval between two points, in billionths of a CPU.
     pub nano_cpus: u64,
@@ -77,7 +74,6 @@ pub struct UsagePoint {
 /// A node that did not respond to the usage history request.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct MissingNode {
     /// The node's ID.
     pub node_id: String,

@@ -98,7 +98,7 @@ fn list_names_of_kind(node: &Node, object_kind: Kind) -> Result<Vec<String>> {
             Ok(nodes.iter().map(|node| node.hostname().to_owned()).collect())
         })?,
         Kind::Route | Kind::AcmeHost => context::block_on(async {
-            let routes = engine.swarm().await?.list_routes(&Filters::default()).await?.routes.into_iter();
+            let routes = engine.swarm().await?.list_routes(&Filters::default(), false).await?.routes.into_iter();
             let mut names: Vec<String> = match object_kind {
                 Kind::Route => routes.filter(|route| !route.from_labels).map(|route| route.name).collect(),
                 _ => routes.filter(|route| route.tls == "acme").map(|route| route.host).collect(),

@@ -46,7 +46,7 @@ pub(super) fn tear_down_project(node: &Node, flags: &ProjectFlags, args: &DownFl
         timeout: args.timeout,
     };
     context::block_on(async {
-        Ok(node.engine().compose_down_services(&project, &args.services, &options, &print_progress).await?)
+        Ok(node.engine().compose_down(&project, &args.services, &options, &print_progress).await?)
     })?;
     Ok(0)
 }

@@ -20,7 +20,7 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     let mut options = up_options(args);
     options.remove_orphans |= project::is_enabled(project, "COMPOSE_REMOVE_ORPHANS");
     print_warnings(&node.engine().check_project(project)?);
-    let services = project.select_services(&options.services, !options.is_alone).map_err(|error| anyhow!(error))?;
+    let services = project.select_services(&options.services, !options.no_deps).map_err(|error| anyhow!(error))?;
     if services.is_empty() {
         bail!("no service selected: name one, or enable a profile with --profile");
     }
@@ -34,12 +34,10 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     if !options.remove_orphans && !project::is_enabled(project, "COMPOSE_IGNORE_ORPHANS") {
         warn_about_orphans(node, project)?;
     }
-    let volumes = if args.renew_anon_volumes { AnonymousVolumes::Renew } else { AnonymousVolumes::Inherit };
-    let mut start = Start::default();
-    start.waits = args.wait;
-    start.wait_timeout = args.wait_timeout.filter(|seconds| *seconds > 0).map(Duration::from_secs);
+    let wait_timeout = args.wait_timeout.filter(|seconds| *seconds > 0).map(Duration::from_secs);
+    let start = Start { waits: args.wait, wait_timeout, ..Start::default() };
     context::block_on(async {
-        let containers = node.engine().compose_create(project, &options, volumes, &print_progress).await?;
+        let containers = node.engine().compose_create(project, &options, &print_progress).await?;
         if !is_detached {
             return run_attached(node.engine(), project, &containers, &start, args).await;
         }
@@ -96,7 +94,8 @@ fn up_options(args: &Flags) -> Up {
     let create_flags = &args.create;
     Up {
         services: create_flags.services.clone(),
-        is_alone: args.no_deps,
+        no_deps: args.no_deps,
+        volumes: if args.renew_anon_volumes { AnonymousVolumes::Renew } else { AnonymousVolumes::Inherit },
         recreate: match (create_flags.force_recreate || args.renew_anon_volumes, create_flags.no_recreate) {
             (true, _) => Recreate::Always,
             (_, true) => Recreate::Never,

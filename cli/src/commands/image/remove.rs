@@ -52,7 +52,7 @@ pub(crate) fn prune_images(node: &Node, args: &Prune) -> Result<i32> {
 
 /// Prunes without prompting, prints the removed images, and returns the bytes reclaimed.
 pub(crate) fn prune_images_without_prompt(node: &Node, request: &PruneImages) -> Result<u64> {
-    let (prune_report, warning) = node.engine().prune_images_with_warning(request)?;
+    let (prune_report, warning) = node.engine().prune_images(request)?;
     print_warnings(warning.as_slice());
     print_removed("Deleted Images:", &format_pruned_images(&prune_report.images_deleted))?;
     Ok(prune_report.space_reclaimed)

@@ -58,11 +58,8 @@ const INSTALL_AND_JOIN: &[&str] = &[
     "shift 4",
     // The findings of `system check` are for the operator to read; none of them prevents a join.
     "$skep system check || true",
-    IF_CURRENT_RELEASE,
     // `echo` is built into the shell, so no process has the token as an argument.
-    r#"then echo "$token" | $skep swarm join --token-file - $check "$@""#,
-    r#"else echo "WARNING: the host has an earlier release: it shows the single-use token in its process list, and does not check its tunnel" >&2"#,
-    r#"$skep swarm join --token "$token" "$@"; fi"#,
+    r#"echo "$token" | $skep swarm join --token-file - $check "$@""#,
 ];
 
 /// Writes the Base64 text `$key`, unless it is empty, to `$key_path`.
@@ -72,9 +69,6 @@ const SAVE_KEY: &str = concat!(
     r#"elif [ "$(sha256sum <"$key_path")" != "$(sha256sum <"$key_path.new")" ]; then echo "WARNING: the host keeps its different key in $key_path" >&2; fi; "#,
     r#"rm -f "$key_path.new"; fi"#,
 );
-
-/// A shell test for a skep release with `--token-file`. The same release added the connectivity check.
-const IF_CURRENT_RELEASE: &str = "if $skep swarm join --help | grep -e --token-file >/dev/null";
 
 /// The script for a host that is already a swarm member. `$1` is an optional flag for the installer. `$2` is the timeout of the
 /// connectivity check, or empty to skip it. `$3` is the path of the release key.
@@ -87,9 +81,7 @@ const CHECK_MEMBER: &[&str] = &[
     "skep=skep",
     r#"if [ -n "$1" ]; then $skep system install $1 >&2; fi"#,
     r#"if [ -z "$2" ]; then exit; fi"#,
-    IF_CURRENT_RELEASE,
-    r#"then $skep swarm check --timeout "$2" >/dev/null"#,
-    r#"else echo "WARNING: the host has an earlier release, so its ports and tunnel were not checked" >&2; fi"#,
+    r#"$skep swarm check --timeout "$2" >/dev/null"#,
 ];
 
 /// The host information that the first SSH connection collects.
@@ -102,10 +94,10 @@ struct ProbedHost {
 }
 
 pub(super) fn add_node_over_ssh(node: &Node, args: &Add) -> Result<i32> {
-    let (name, role) = (&args.destination.host, Role::of_word(&args.role)?);
+    let (name, role) = (&args.destination.host, Role::from_name(&args.role)?);
     let members = list_members(node)?;
     let key = ReleaseKey::load(args.key.as_deref())?;
-    let release = args.from.as_deref().map(|directory| Release::open_with_key(directory, key.as_ref())).transpose()?;
+    let release = args.from.as_deref().map(|directory| Release::open(directory, key.as_ref())).transpose()?;
     let host = probe_remote_host(args)?;
     if let Some(member) = members.iter().find(|member| member.id == host.node_id) {
         let actual_role = member.spec.role.as_deref().unwrap_or_default();

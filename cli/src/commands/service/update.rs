@@ -14,10 +14,11 @@ use crate::format::output;
 /// Implements `skep service update`.
 pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
     context::block_on(async {
-        let swarm = node.engine().swarm().await?.with_strict_images(args.fail_on_rollback);
+        let swarm = node.engine().swarm().await?;
         let load_pull_options = context::pull_options;
         let with_previous_auth = args.registry_auth_from == "previous-spec";
-        let digest_pinning = Pinning { with_previous_auth, ..image_pinning_options(&args.common) };
+        let digest_pinning =
+            Pinning { with_previous_auth, is_strict: args.fail_on_rollback, ..image_pinning_options(&args.common) };
         let service_edit = edit::service_edit_from_flags(args)?;
         if !args.dry_run && args.format != plan::PRETTY {
             bail!("--format requires --dry-run");

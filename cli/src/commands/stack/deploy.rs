@@ -25,7 +25,12 @@ const PLAN_ATTEMPTS_MAX: usize = 5;
 
 /// Converts the flags to deploy options.
 pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> Result<DeployStack> {
-    Ok(DeployStack { resolve: ResolveImage::read(&flags.resolve_image)?, prune: flags.prune, with_registry_auth })
+    Ok(DeployStack {
+        resolve: ResolveImage::read(&flags.resolve_image)?,
+        prune: flags.prune,
+        with_registry_auth,
+        is_strict: false,
+    })
 }
 
 /// What to deploy: Compose files or a saved plan.
@@ -46,7 +51,8 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
     }
-    let settings = deploy_options(&args.deploy, args.with_registry_auth)?;
+    let is_strict = args.atomic || args.fail_on_rollback;
+    let settings = DeployStack { is_strict, ..deploy_options(&args.deploy, args.with_registry_auth)? };
     let deploy_source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
@@ -58,16 +64,15 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         _ => None,
     };
     let images = built_images.as_ref().map(|built_images| built_images.images.clone()).unwrap_or_default();
-    let wait_options = WaitOptions::new(args.quiet, args.atomic || args.fail_on_rollback, &args.limits);
+    let wait_options = WaitOptions::new(args.quiet, is_strict, &args.limits);
     let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), wait_options) };
     let pull_options = context::registry_options()?;
     context::block_on(async {
-        let swarm = node.engine().swarm().await?.with_strict_images(wait_options.strict);
+        let swarm = node.engine().swarm().await?;
         let (prepared_stack, plan_hash) = match deploy_source {
-            DeploySource::Files(project) => (
-                swarm.prepare_stack_with_images(&project, settings, &pull_options, &images).await?,
-                args.check_index.clone(),
-            ),
+            DeploySource::Files(project) => {
+                (swarm.prepare_stack(&project, settings, &pull_options, &images).await?, args.check_index.clone())
+            }
             DeploySource::Plan(prepared_stack, plan_hash) => (*prepared_stack, Some(plan_hash)),
         };
         let make_plan = async || check_index(swarm.plan_stack(&prepared_stack).await?, plan_hash.as_deref());

@@ -32,7 +32,7 @@ pub(super) fn plan_stack_deployment(node: &Node, args: &Flags) -> Result<i32> {
     let (prepared_stack, plan) = context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let pull_options = context::registry_options()?;
-        let prepared_stack = swarm.prepare_stack(&project, settings, &pull_options).await?;
+        let prepared_stack = swarm.prepare_stack(&project, settings, &pull_options, &Default::default()).await?;
         let plan = swarm.plan_stack(&prepared_stack).await?;
         Ok((prepared_stack, plan))
     })?;

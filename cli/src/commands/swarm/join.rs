@@ -37,7 +37,7 @@ pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
     let timeout = (!args.check.no_check).then_some(timeout);
     let (engine, agent_settings) = (node.engine(), agent_launch_settings(node)?);
     let connectivity_report = context::block_on(async {
-        let mut join_future = std::pin::pin!(engine.swarm_join_with_check(&request, &agent_settings, timeout));
+        let mut join_future = std::pin::pin!(engine.swarm_join(&request, &agent_settings, timeout));
         let result = match tokio::time::timeout(NOTICE_DELAY, &mut join_future).await {
             Ok(result) => result,
             Err(_) => {

@@ -98,8 +98,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     // Print the result first, because it may contain the unlock key.
     let status = print_init_result(&init_result)?;
     if options.is_some() {
-        let apply_proxy_options =
-            async { node.engine().swarm().await?.change_with_proxy_options(SwarmChange::default(), options).await };
+        let apply_proxy_options = async { node.engine().swarm().await?.change(SwarmChange::default(), options).await };
         context::block_on(async { Ok(apply_proxy_options.await?) })
             .context("the swarm exists, but lacks its settings for fronts: set them with `skep swarm update`")?;
     }
@@ -173,7 +172,12 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
         task_history_limit: args.settings.task_history_limit,
         max_snapshots: args.settings.max_snapshots,
         snapshot_interval: args.settings.snapshot_interval,
-        placement_strategy: args.settings.placement_strategy.as_deref().map(PlacementStrategy::of_word).transpose()?,
+        placement_strategy: args
+            .settings
+            .placement_strategy
+            .as_deref()
+            .map(PlacementStrategy::from_name)
+            .transpose()?,
         autolock: args.autolock,
         default_volume_affinity: args.settings.default_volume_affinity,
         external_cas: external_cas_from_flags(&args.settings),
@@ -185,9 +189,9 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
     set_encryption(node, &args.settings)?;
     let new_key = context::block_on(async {
         let swarm = node.engine().swarm().await?;
-        let new_key = swarm.change_with_proxy_options(swarm_change, options).await?;
-        swarm.take_warnings().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        Ok(new_key)
+        let changed = swarm.change(swarm_change, options).await?;
+        changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+        Ok(changed.unlock_key)
     })?;
     output::print_line("Swarm updated.")?;
     if let Some(key) = new_key {

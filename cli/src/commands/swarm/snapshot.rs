@@ -41,7 +41,7 @@ fn export_key(args: &SnapshotExportKey) -> Result<i32> {
 
 fn inspect_snapshot(args: &SnapshotInspect) -> Result<i32> {
     let unlock_key = args.key.as_deref().map(unlock_key_for).transpose()?.flatten();
-    let description = snapshot::describe_with_unlock_key(&args.file, args.key.as_deref(), unlock_key.as_deref())?;
+    let description = snapshot::describe(&args.file, args.key.as_deref(), unlock_key.as_deref())?;
     output::print_json(serde_json::to_string_pretty(&description)?)?;
     Ok(0)
 }
@@ -58,10 +58,7 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
     let agent_settings = agent_launch_settings(node)?;
     let unlock_key = unlock_key_for(&restore_request.key)?;
     let init_result = context::block_on(async {
-        Ok(node
-            .engine()
-            .swarm_restore_with_unlock_key(&restore_request, unlock_key.as_deref(), &agent_settings)
-            .await?)
+        Ok(node.engine().swarm_restore(&restore_request, unlock_key.as_deref(), &agent_settings).await?)
     })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     let code = print_init_result(&init_result)?;
@@ -93,7 +90,7 @@ fn fetch_snapshot(node: &Node, args: &SnapshotFetch) -> Result<i32> {
     let files = repository_files(&args.repository).context("name the repository with --url and --password-file")?;
     let (origin, key_file) = (args.snapshot.origin.as_deref().unwrap_or_default(), snapshot::key_path(&args.file));
     let fetched_snapshot =
-        node.engine().fetch_swarm_snapshot_from(&files, &args.snapshot.at, origin, &args.file, &key_file)?;
+        node.engine().fetch_swarm_snapshot(&files, &args.snapshot.at, origin, &args.file, &key_file)?;
     fetched_snapshot.entries.iter().for_each(|entry| eprintln!("Fetched {}", describe_snapshot(entry)));
     print_notes(&fetched_snapshot.notes);
     output::print_line(args.file.display())?;

@@ -23,7 +23,7 @@ pub(super) fn run_join_token_command(node: &Node, args: &JoinToken) -> Result<i3
 
 fn print_join_token(node: &Node, args: &JoinToken) -> Result<i32> {
     let role_name = args.role.as_deref().unwrap_or_default();
-    let role = Role::of_word(role_name)?;
+    let role = Role::from_name(role_name)?;
     let limits = TokenLimits { expires_ns: args.expires, uses: args.uses };
     let has_token_limits = limits != TokenLimits::default();
     if has_token_limits && args.rotate {

@@ -17,14 +17,14 @@ use crate::format::{output, table};
 const CONFIRMATIONS_MAX: usize = 32;
 
 pub(super) fn upgrade_swarm(node: &Node, args: &Upgrade) -> Result<i32> {
-    let release = Release::open_with_key(&args.from, ReleaseKey::load(args.key.as_deref())?.as_ref())?;
+    let release = Release::open(&args.from, ReleaseKey::load(args.key.as_deref())?.as_ref())?;
     release.signature_warning().iter().for_each(|warning| eprintln!("WARNING: {warning}"));
     let version = release.version();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let lock = FileLock::try_exclusive(&node.engine().roots().run_root.join("upgrade.lock"))?;
         let _lock = lock.context("another `skep swarm upgrade` is running on this node")?;
-        let Plan { steps: upgrade_steps, warnings, .. } = swarm.plan_upgrade_with_warnings(&release).await?;
+        let Plan { steps: upgrade_steps, warnings, .. } = swarm.plan_upgrade(&release).await?;
         print_plan(&upgrade_steps, version)?;
         warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         let pending_steps: Vec<&Step> = upgrade_steps

@@ -110,7 +110,7 @@ impl Change {
                     return Err(failure.into());
                 }
             }
-            (_, Operation::Remove | Operation::Stop) => swarm.remove_service(id).await?,
+            (_, Operation::Remove | Operation::Stop) => swarm.remove_service(id).await.map(drop)?,
         }
         Ok(Vec::new())
     }

@@ -59,7 +59,7 @@ impl<'a> Follower<'a> {
             output::print_line(id)?;
             return Ok(None);
         }
-        let outcome = swarm.wait_for_outcome(id, |operation| self.print_progress(operation)).await?;
+        let outcome = swarm.wait_for_volume_operation(id, |operation| self.print_progress(operation)).await?;
         if outcome.is_complete {
             self.print_note(&outcome.operation.message);
         }

@@ -42,8 +42,6 @@ use crate::installation::{self, BINARY_BYTES_MAX};
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a program may take to start, to print its version, or to exit.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the new agent has to connect before a rollback, if the manager specifies no limit (as in 0.2.0).
-const DEFAULT_TRIAL_LIMIT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a program's output an error quotes. It travels in a gRPC header.
 const MESSAGE_CHARS_MAX: usize = 500;
@@ -125,6 +123,8 @@ impl Upgrader for AgentBinary {
             true => run_without_retry(move || binaries::sha256_of(&path)).await.unwrap_or_default(),
             false => running_sha256.clone(),
         };
+        let roots = self.roots.clone();
+        let outdated_containers = run_without_retry(move || Ok(roots.containers_of_earlier_releases())).await?;
         Ok(BinaryStatus {
             version: crate::VERSION.to_owned(),
             architecture: std::env::consts::ARCH.to_owned(),
@@ -132,6 +132,7 @@ impl Upgrader for AgentBinary {
             installed_sha256,
             is_packaged,
             is_connected: false,
+            outdated_containers,
         })
     }
 
@@ -173,11 +174,7 @@ impl Upgrader for AgentBinary {
         .await
     }
 
-    async fn restart(&self) -> Result<(), ExecutorError> {
-        self.restart_within(DEFAULT_TRIAL_LIMIT).await
-    }
-
-    async fn restart_within(&self, connect_timeout: Duration) -> Result<(), ExecutorError> {
+    async fn restart(&self, connect_timeout: Duration) -> Result<(), ExecutorError> {
         let (install_guard, old_sha256) = (self.lock_installation().await?, self.running_sha256().await?);
         let (path, roots, restart_token) = (self.path(), self.roots.clone(), self.restart.clone());
         run_without_retry(move || {

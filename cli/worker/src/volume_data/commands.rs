@@ -8,8 +8,8 @@ use std::time::Duration;
 use skep_base::error::{Error, Result, chain_of};
 use skep_base::host::hostname;
 use skep_cluster::api::{
-    BackupConsistency, BackupPolicy, BackupRetention, BackupSnapshot, CatalogEntry, CheckReport, ListCatalogResponse,
-    RestoreItem, SnapshotRemoval, StartRestoreResponse,
+    BackupConsistency, BackupPolicy, BackupRetention, CatalogEntry, CheckReport, ListCatalogResponse, RestoreItem,
+    SnapshotRemoval, StartRestoreResponse,
 };
 use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
 use skep_common::input;
@@ -53,7 +53,6 @@ impl RepositoryFiles {
 
 /// Selects the backup to restore on this host. Empty fields do not restrict the choice of snapshot.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct RestoreOptions {
     /// The name of the volume in the snapshots.
     pub volume: String,
@@ -73,7 +72,6 @@ pub struct RestoreOptions {
 
 /// What to verify on this host, and how.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct VerifyOptions {
     /// Same meaning as [`RestoreOptions::volume`].
     pub volume: String,
@@ -95,7 +93,6 @@ pub struct VerifyOptions {
 
 /// The outcome of a verification.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 #[must_use = "the verification has failed unless the exit code is 0"]
 pub struct Verification {
     /// The snapshots that were restored.
@@ -261,11 +258,6 @@ pub fn verify_backup(runtime: &Runtime, options: &VerifyOptions, repository: &Re
     Ok(Verification { items: restore_items, notes, output, exit_code })
 }
 
-/// The snapshots that skep has saved in a repository, oldest first.
-pub fn list_backups(repository: &RepositoryFiles) -> Result<Vec<BackupSnapshot>> {
-    Ok(repository.open()?.list()?.entries.iter().map(|entry| Snapshot::parse(entry).to_api()).collect())
-}
-
 /// The snapshots in a repository with their tags, and the IDs of those that are known to be damaged.
 pub fn list_backup_catalog(repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
     let mut repository = repository.open()?;
@@ -304,7 +296,7 @@ pub fn prune_backups(repository: &RepositoryFiles) -> Result<()> {
 }
 
 /// Downloads a snapshot of the swarm's state and its key to two new files, and returns which snapshot it chose.
-pub fn fetch_swarm_snapshot_from(
+pub fn fetch_swarm_snapshot(
     runtime: &Runtime,
     repository: &RepositoryFiles,
     snapshot_selector: &str,

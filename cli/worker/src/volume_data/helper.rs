@@ -19,7 +19,7 @@ use skep_image::Environment;
 use skep_volumes::{Access, CheckOptions, CheckReport, NewSnapshot, Pass, Progress, Repository, Snapshot};
 
 /// The first argument with which the engine re-executes the program. Its `main` must then call [`run_helper`].
-pub const HELPER_COMMAND: &str = "__backup";
+pub(crate) const HELPER_COMMAND: &str = "__backup";
 
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -76,12 +76,6 @@ pub(crate) fn store_kept_volumes(runtime: &Runtime, kept: &KeptVolumes) -> Resul
     Ok(())
 }
 
-pub(crate) fn remove_kept_volumes(runtime: &Runtime) {
-    if let Err(error) = files::remove_file(&kept_volumes_file(runtime)) {
-        tracing::warn!(error = chain_of(&error), "cannot remove the list of the volumes that the swarm needs");
-    }
-}
-
 /// Why the swarm needs a volume, by its marks or by its name; empty if it does not.
 pub fn reason_to_keep(runtime: &Runtime, volume: &Volume) -> Result<String> {
     let marked_reason = prune_protection(volume)?;
@@ -105,13 +99,15 @@ pub fn await_kept_volumes(runtime: &Runtime) {
 }
 
 /// Why a volume's mark says that the swarm needs it; empty if it does not. [`reason_to_keep`] also goes by its name.
-pub fn prune_protection(volume: &Volume) -> Result<String> {
+pub(crate) fn prune_protection(volume: &Volume) -> Result<String> {
     Mark::KeptFor.read(volume)
 }
 
 /// Lets prunes remove the swarm's volumes, because this node is leaving it.
 pub(crate) fn end_prune_protection(runtime: &Runtime) {
-    remove_kept_volumes(runtime);
+    if let Err(error) = files::remove_file(&kept_volumes_file(runtime)) {
+        tracing::warn!(error = chain_of(&error), "cannot remove the list of the volumes that the swarm needs");
+    }
     match runtime.volumes().list() {
         Ok(volumes) => volumes.iter().for_each(|volume| Mark::KeptFor.write_or_log(volume, "")),
         Err(error) => tracing::warn!(%error, "cannot remove the swarm's marks from the volumes"),

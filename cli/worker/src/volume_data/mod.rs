@@ -25,11 +25,11 @@ use skep_volumes::Progress;
 
 pub use commands::{
     RepositoryFiles, RestoreOptions, Verification, VerifyOptions, back_up_volumes, check_backups, export_volume,
-    fetch_swarm_snapshot_from, import_volume, list_backup_catalog, list_backups, prune_backups, remove_backups,
-    restore_volumes, verify_backup,
+    fetch_swarm_snapshot, import_volume, list_backup_catalog, prune_backups, remove_backups, restore_volumes,
+    verify_backup,
 };
-pub use helper::{HELPER_COMMAND, run_helper};
-pub use marks::{await_kept_volumes, prune_protection, reason_to_keep};
+pub use helper::run_helper;
+pub use marks::{await_kept_volumes, reason_to_keep};
 
 /// The labels that name the stack or the Compose project to which a volume belongs.
 pub(crate) const OWNER_LABELS: [&str; 2] = ["com.docker.stack.namespace", "com.docker.compose.project"];

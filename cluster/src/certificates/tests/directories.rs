@@ -80,16 +80,6 @@ async fn certificate_revocation_also_revokes_stored_certificates_from_other_acme
 }
 
 #[tokio::test(start_paused = true)]
-async fn switching_to_acme_staging_keeps_production_certificate_in_mixed_version_swarm() {
-    let (swarm, ..) = issued("acme").await;
-    swarm.set_level(2).await;
-    swarm.lead_with(STAGING).await;
-    swarm.assert_issued(1);
-    swarm.lead_with(SECOND).await;
-    assert_eq!((swarm.record(HOST).issuer.as_str(), spare_count(&swarm)), (SECOND, 0));
-}
-
-#[tokio::test(start_paused = true)]
 async fn failed_revocation_at_a_private_acme_server_does_not_block_other_revocations() {
     const PRIVATE: &str = "https://private.invalid/directory";
     let (swarm, service, request) = issued("acme").await;

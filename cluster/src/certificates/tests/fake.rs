@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::Fixture;
 use super::dns::txt_name;
+use crate::api::StoreAction;
 use crate::certificates::{Proxies, entries, sha256_base64url, x509};
 use crate::executor::{
     AccountBinding, AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge,
     OrderState, RenewalInfo,
 };
-use crate::proto::StoreAction;
 use crate::store::{ProposeError, Store, View};
 
 #[derive(Default)]

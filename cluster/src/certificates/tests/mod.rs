@@ -28,7 +28,7 @@ use crate::api::{ProxyOptions, ProxySpec, RouteAuthority, RouteCertificate};
 use crate::env::{AgentEnv, Clock, SeededRng};
 use crate::model::{Blob, BlobKind, BlobVersion, Cluster, Service};
 use crate::sim::managers::VirtualClock;
-use crate::store::{MemoryStore, RECORDS_SINCE, Store, create, update};
+use crate::store::{MemoryStore, Store, create, update};
 
 const HOST: &str = "shop.example.com";
 const DIRECTORY: &str = "https://acme.invalid/directory";
@@ -52,7 +52,7 @@ impl Fixture {
 
     async fn with_clock(clock: Arc<dyn Clock>, hosts: &[&str], tls: &str) -> Arc<Self> {
         let store = MemoryStore::new().with_clock(clock.clone());
-        let mut cluster = Cluster { id: "cluster".into(), level: RECORDS_SINCE, ..Cluster::default() };
+        let mut cluster = Cluster { id: "cluster".into(), ..Cluster::default() };
         cluster.spec.proxy = Some(ProxySpec {
             enabled: true,
             acme_email: "ops@example.com".into(),
@@ -76,11 +76,6 @@ impl Fixture {
     async fn configure(&self, change: impl FnOnce(&mut ProxySpec)) {
         let mut cluster = Cluster::clone(self.store.view().cluster().unwrap());
         change(cluster.spec.proxy.as_mut().unwrap());
-        self.store.propose(vec![update(cluster)]).await.unwrap();
-    }
-
-    async fn set_level(&self, level: u32) {
-        let cluster = Cluster { level, ..Cluster::clone(self.store.view().cluster().unwrap()) };
         self.store.propose(vec![update(cluster)]).await.unwrap();
     }
 

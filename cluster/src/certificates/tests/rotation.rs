@@ -12,7 +12,6 @@ use crate::api::{
 use crate::certificates::{KeyRotation, root_ca};
 use crate::env::{AgentEnv, SeededRng};
 use crate::executor::{AcmeError, ChallengeKind};
-use crate::store::RECORDS_SINCE;
 
 pub(super) async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
     service.list_route_keys(Request::new(Default::default())).await.unwrap().into_inner()
@@ -80,20 +79,17 @@ async fn replace_account(service: &KeyRotation) -> Result<(), String> {
 
 #[tokio::test(start_paused = true)]
 async fn replaced_acme_account_is_retained_until_server_deactivates_it() {
-    for level in [RECORDS_SINCE - 1, RECORDS_SINCE] {
-        let (swarm, service, _) = issued("acme").await;
-        swarm.set_level(level).await;
-        let old = list(&service).await.acme_account_url;
-        let deactivation = swarm.server().requests + 2;
-        swarm.server().error_from_request = Some((deactivation, AcmeError::Unreachable("down".into())));
-        replace_account(&service).await.unwrap_err();
-        assert_eq!(swarm.warnings().contains(&old), level == RECORDS_SINCE);
-        swarm.server().error = None;
-        replace_account(&service).await.unwrap();
-        let new = list(&service).await.acme_account_url;
-        assert_eq!([old, new].map(|url| swarm.server().accounts.contains_key(&url)), [false, true]);
-        assert_eq!(swarm.warnings(), "");
-    }
+    let (swarm, service, _) = issued("acme").await;
+    let old = list(&service).await.acme_account_url;
+    let deactivation = swarm.server().requests + 2;
+    swarm.server().error_from_request = Some((deactivation, AcmeError::Unreachable("down".into())));
+    replace_account(&service).await.unwrap_err();
+    assert!(swarm.warnings().contains(&old));
+    swarm.server().error = None;
+    replace_account(&service).await.unwrap();
+    let new = list(&service).await.acme_account_url;
+    assert_eq!([old, new].map(|url| swarm.server().accounts.contains_key(&url)), [false, true]);
+    assert_eq!(swarm.warnings(), "");
 }
 
 #[tokio::test(start_paused = true)]

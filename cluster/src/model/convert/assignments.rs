@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn size_of_protobuf_change_enums_stays_below_half_of_task_struct() {
-        let sizes = [size_of::<api::AssignmentChange>(), size_of::<crate::proto::StoreAction>()];
+        let sizes = [size_of::<api::AssignmentChange>(), size_of::<crate::api::StoreAction>()];
         assert!(sizes.iter().all(|size| *size < size_of::<api::Task>() / 2), "{sizes:?}");
     }
 }

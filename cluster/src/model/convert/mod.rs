@@ -1,52 +1,64 @@
-//! Conversions between the protobuf types (gRPC and Raft log) and the model. Missing fields are handled only here: what
-//! an older release did not write gets its default.
+//! Conversions between the protobuf types (gRPC and Raft log) and the model. Missing fields are handled only here: they
+//! get their defaults.
 
+use super::task_reason::TaskDetails;
 use super::{
     Attachment, Blob, Cluster, Endpoint, EndpointSpec, Mode, Network, NetworkAttachment, NetworkAttachmentSpec,
     NetworkSpec, Node, NodeAttachment, NodeSpec, NodeStatus, PortConfig, PortStatus, ResourceRequirements,
-    RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskSpec, TaskStatus, UpdateConfig, UpdateStatus, VirtualIp,
-    views,
+    RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskCause, TaskReason, TaskSpec, TaskStatus, UpdateConfig,
+    UpdateStatus, VirtualIp,
 };
 use crate::api::{self, service_spec};
+use crate::migrate::views;
+use crate::previous_release;
 
 /// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
 /// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
-/// The message has no field for a `private` one, which the two functions of `views` read and write.
+/// `read` changes the message before it becomes the model, and `write` after the model has become the message.
 macro_rules! mirror {
     ($name:ident {
         plain: [$($plain:ident)*] $(, part: [$($part:ident)*])? $(, kind: [$($kind:ident)*])?
-        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])? $(, private: [$private:ident])?
-        $(, views: [$read:ident $($write:ident)?])?
+        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])? $(, read: $read:path)? $(, write: $write:path)?
     }) => {
         impl From<api::$name> for $name {
             fn from(source: api::$name) -> Self {
+                $(let source = changed(source, $read);)?
                 $($(let $kind = source.$kind();)*)?
-                let model = Self {
+                Self {
                     $($plain: source.$plain.into(),)*
                     $($($part: source.$part.unwrap_or_default().into(),)*)?
                     $($($kind,)*)?
                     $($($maybe: source.$maybe.map(Into::into),)*)?
                     $($($many: source.$many.into_iter().map(Into::into).collect(),)*)?
-                    $($private: Default::default(),)?
-                };
-                $(let model = views::$read(model);)?
-                model
+                }
+            }
+        }
+
+        impl $name {
+            fn into_message(self) -> api::$name {
+                api::$name {
+                    $($plain: self.$plain.into(),)*
+                    $($($part: Some(self.$part.into()),)*)?
+                    $($($kind: self.$kind.into(),)*)?
+                    $($($maybe: self.$maybe.map(Into::into),)*)?
+                    $($($many: self.$many.into_iter().map(Into::into).collect(),)*)?
+                }
             }
         }
 
         impl From<$name> for api::$name {
             fn from(source: $name) -> Self {
-                $($(let source = views::$write(source);)?)?
-                Self {
-                    $($plain: source.$plain.into(),)*
-                    $($($part: Some(source.$part.into()),)*)?
-                    $($($kind: source.$kind.into(),)*)?
-                    $($($maybe: source.$maybe.map(Into::into),)*)?
-                    $($($many: source.$many.into_iter().map(Into::into).collect(),)*)?
-                }
+                let message = source.into_message();
+                $(let message = changed(message, $write);)?
+                message
             }
         }
     };
+}
+
+fn changed<T>(mut message: T, change: impl FnOnce(&mut T)) -> T {
+    change(&mut message);
+    message
 }
 
 mod assignments;
@@ -56,7 +68,6 @@ mod stored;
 mod tunnels;
 
 mirror! { NodeSpec { plain: [], part: [annotations], kind: [desired_role availability] } }
-mirror! { NodeStatus { plain: [message addr since_ns], kind: [state], private: [condition], views: [read_node_status] } }
 mirror! { NodeAttachment { plain: [network_id address] } }
 mirror! { Node {
     plain: [id data_path_addr],
@@ -85,9 +96,9 @@ mirror! { VirtualIp { plain: [network_id address] } }
 mirror! { Endpoint { plain: [route_ports], kind: [mode], many: [ports virtual_ips] } }
 mirror! { UpdateStatus {
     plain: [started_at_ns completed_at_ns message since_version promoted],
+    part: [details],
     kind: [state],
-    private: [details],
-    views: [read_update_status]
+    read: views::read_update_status
 }}
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
@@ -100,21 +111,22 @@ mirror! { Service {
 mirror! { PortStatus { plain: [], many: [ports] } }
 mirror! { TaskStatus {
     plain: [timestamp_ns message err applied_at_ns running_at_ns draining single_since],
+    part: [details],
     kind: [state],
-    maybe: [container port_status],
-    private: [details]
+    maybe: [container port_status]
 }}
 mirror! { NetworkAttachment { plain: [network_id address aliases] } }
 mirror! { Task {
     plain: [
-        id spec_version service_id slot node_id restarts_ns not_before_ns waiting_since_ns made_at_version failures
+        id spec_version service_id slot node_id restarts_ns not_before_ns waiting_since_ns created_at_version failures
         job_iteration preferred_node waits_for waits_out single_since volume_warning
     ],
     part: [meta spec annotations service_annotations status endpoint],
     kind: [desired_state],
     maybe: [assigned_resources default_log_driver],
     many: [networks],
-    views: [read_task write_task]
+    read: views::read_task,
+    write: previous_release::add_task_labels
 }}
 
 mirror! { NetworkSpec { plain: [driver driver_options internal attachable ingress ipam config_from ipv6_subnet], part: [annotations] } }
@@ -124,6 +136,53 @@ mirror! { Attachment {
     plain: [id network_id node_id container_id container_name aliases address allocation_error resting],
     part: [meta]
 }}
+
+impl From<api::NodeStatus> for NodeStatus {
+    fn from(proto: api::NodeStatus) -> Self {
+        let condition = match proto.condition {
+            Some(_) => proto.condition(),
+            None => views::node_condition(&proto.message),
+        };
+        Self { state: proto.state(), message: proto.message, addr: proto.addr, since_ns: proto.since_ns, condition }
+    }
+}
+
+impl From<NodeStatus> for api::NodeStatus {
+    fn from(NodeStatus { state, message, addr, since_ns, condition }: NodeStatus) -> Self {
+        Self { state: state.into(), message, addr, since_ns, condition: Some(condition.into()) }
+    }
+}
+
+impl From<api::TaskDetails> for TaskDetails {
+    fn from(proto: api::TaskDetails) -> Self {
+        let to_reason = |name: Option<String>| name.as_deref().map(TaskReason::from_name);
+        Self {
+            error: to_reason(proto.error_reason).map(|reason| TaskCause { reason, volume: proto.error_volume }),
+            waits_for: to_reason(proto.waits_for_reason),
+            waits_out: to_reason(proto.waits_out_reason),
+            expected_data: proto.expected_data,
+            blob_versions: proto.blob_versions,
+            blob_versions_at_ns: proto.blob_versions_at_ns,
+            applied_limits: proto.applied_limits,
+        }
+    }
+}
+
+impl From<TaskDetails> for api::TaskDetails {
+    fn from(details: TaskDetails) -> Self {
+        let to_name = |reason: TaskReason| reason.name().to_owned();
+        Self {
+            error_reason: details.error.as_ref().map(|cause| to_name(cause.reason)),
+            error_volume: details.error.map(|cause| cause.volume).unwrap_or_default(),
+            waits_for_reason: details.waits_for.map(to_name),
+            waits_out_reason: details.waits_out.map(to_name),
+            expected_data: details.expected_data,
+            blob_versions: details.blob_versions,
+            blob_versions_at_ns: details.blob_versions_at_ns,
+            applied_limits: details.applied_limits,
+        }
+    }
+}
 
 impl From<api::Cluster> for Cluster {
     fn from(proto: api::Cluster) -> Self {
@@ -291,6 +350,7 @@ mod tests {
             running_at_ns: 5,
             draining: true,
             single_since: 6,
+            details: Some(api::TaskDetails { applied_limits: "l".into(), ..Default::default() }),
         };
         check::<Task, _>(api::Task {
             id: "t".into(),
@@ -310,7 +370,7 @@ mod tests {
             not_before_ns: 9,
             assigned_resources: Some(api::Resources { generic: [("GPU".into(), 1)].into(), ..Default::default() }),
             waiting_since_ns: 10,
-            made_at_version: 11,
+            created_at_version: 11,
             failures: 12,
             job_iteration: Some(0),
             preferred_node: "p".into(),
@@ -360,6 +420,7 @@ mod tests {
                 state: 7,
                 message: "m".into(),
                 promoted: true,
+                details: Some(api::UpdateDetails { starts_first: true, ..Default::default() }),
                 ..Default::default()
             }),
             pending_delete: true,
@@ -382,7 +443,13 @@ mod tests {
             meta,
             spec: Some(api::NodeSpec { annotations: annotations.clone(), desired_role: 1, availability: 2 }),
             description: Some(api::NodeDescription { hostname: "h".into(), ..Default::default() }),
-            status: Some(api::NodeStatus { state: 2, message: "m".into(), addr: "a".into(), since_ns: 4 }),
+            status: Some(api::NodeStatus {
+                state: 2,
+                message: "m".into(),
+                addr: "a".into(),
+                since_ns: 4,
+                condition: Some(1),
+            }),
             role: 1,
             manager_status: Some(api::ManagerStatus { raft_id: 7, ..Default::default() }),
             attachments: vec![api::NodeAttachment { network_id: "n".into(), address: "10.0.0.3/24".into() }],

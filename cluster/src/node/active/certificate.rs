@@ -32,7 +32,7 @@ impl ActiveNode {
                 Ok(validity) => {
                     let expiry = validity.end.duration_since(UNIX_EPOCH).unwrap_or_default();
                     self.health.set_certificate_expiry(skep_common::duration::nanoseconds(expiry));
-                    (validity.start, ca::choose_renewal_time(&validity, self.config.surroundings.chance.as_ref()))
+                    (validity.start, ca::choose_renewal_time(&validity, self.config.env.random.as_ref()))
                 }
                 Err(reason) => {
                     tracing::error!(reason, "the node's certificate cannot be read");
@@ -94,7 +94,7 @@ impl ActiveNode {
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
         let response = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
         let issued_certificate = response.inspect_err(|_| self.managers.fail_over())?;
-        let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.surroundings.clock);
+        let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.env.clock);
         ca::verify_issued_certificate(
             &root,
             &issued_certificate.chain_pem,
@@ -183,7 +183,7 @@ impl ActiveNode {
     }
 
     fn reload_credentials(&self) -> Result<(), NodeError> {
-        let load_result = self.files.load_tls_credentials(&self.config.surroundings.clock);
+        let load_result = self.files.load_tls_credentials(&self.config.env.clock);
         self.tls.replace_credentials(
             load_result.inspect_err(|_| self.has_stale_credentials.store(true, Ordering::SeqCst))?,
         );

@@ -193,8 +193,8 @@ mod tests {
     use prometheus_client::encoding::text::encode;
 
     use super::*;
+    use crate::api::{BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase};
     use crate::model::{Cluster, Mode, Service, Task, TaskState, TaskStatus};
-    use crate::proto::{BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase};
     use crate::store::create;
 
     #[test]

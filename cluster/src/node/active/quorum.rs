@@ -1,7 +1,6 @@
 //! Reports which managers are reachable and how current each one's Raft log is, for recovery from a lost quorum.
 
 use futures::future::join_all;
-use tonic::Code;
 
 use super::ActiveNode;
 use crate::api::raft_membership_client::RaftMembershipClient;
@@ -51,8 +50,6 @@ impl ActiveNode {
             let channel = self.peers.channel(addr).map_err(|error| error.to_string())?;
             match RaftMembershipClient::new(channel).position(PositionRequest {}).await {
                 Ok(response) => Ok(response.into_inner()),
-                // The manager runs an older skep version without this call: it is reachable, but reports no Raft log position.
-                Err(status) if status.code() == Code::Unimplemented => Ok(PositionResponse::default()),
                 Err(status) => Err(match refusal_reason(&status) {
                     Some(reason) => format!("{REFUSED_PREFIX}{reason}"),
                     None => describe_status(&status),

@@ -14,7 +14,7 @@ impl ActiveNode {
         let mut manager = self.manager.subscribe();
         loop {
             let raft = manager.borrow_and_update().as_ref().map(|manager| manager.raft().clone());
-            let liveness = self.config.surroundings.liveness();
+            let liveness = self.config.env.liveness();
             liveness.set_storage_error(raft.as_ref().is_some_and(|raft| raft.storage_error().is_some()));
             let probe_future = async {
                 let Some(raft) = raft else { return std::future::pending().await };

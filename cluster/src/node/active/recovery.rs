@@ -6,14 +6,14 @@ use std::sync::{Arc, PoisonError};
 use skep_common::ErrorKind;
 
 use super::{ActiveNode, KnownManager, get_locked_string, set_locked_string};
+use crate::api::{InitRequest, InitResponse, StoreTransaction};
 use crate::ca;
 use crate::error::format_error_chain;
 use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, AddressChange};
 use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
-use crate::proto::{InitRequest, InitResponse, StoreTransaction};
-use crate::store::{RECORDS_SINCE, View, create, update};
+use crate::store::{View, create, update};
 use crate::volumes::role::separate_writer;
 
 /// Poll interval for the host's addresses, in milliseconds before scaling.
@@ -72,10 +72,7 @@ impl ActiveNode {
         }
         let mut backup_writer_update = None;
         if !cluster.backup_targets.is_empty() {
-            // Raising the store's schema level is safe here: this is the only manager after the recovery, so no manager runs an older skep
-            // version.
-            cluster.level = cluster.level.max(RECORDS_SINCE);
-            backup_writer_update = separate_writer(&view, self.config.surroundings.chance.id());
+            backup_writer_update = separate_writer(&view, self.config.env.random.id());
         }
         let (mut actions, local_node) = (vec![update(cluster)], self.identity());
         actions.extend(backup_writer_update);

@@ -1,5 +1,5 @@
 //! Protects the Raft snapshots saved by `swarm upgrade`: removes them on a worker, and encrypts their keys if autolock is enabled. The
-//! agent polls for snapshots because the CLI writes them, and the CLI of skep 0.2.0 stores their keys unencrypted.
+//! agent polls for snapshots because the CLI writes them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +32,7 @@ impl ActiveNode {
             NodeRole::Worker => node.remove_upgrade_snapshots(),
             NodeRole::Manager => node.files.keys().encrypt_snapshot_keys(&snapshots),
         };
-        let cause = match self.config.surroundings.run_blocking(protect_snapshots).await {
+        let cause = match self.config.env.run_blocking(protect_snapshots).await {
             Ok(Ok(())) => return set_locked_string(&self.snapshot_error, String::new()),
             Ok(Err(error)) => format_error_chain(&error),
             Err(error) => error.to_string(),

@@ -36,7 +36,7 @@ impl ActiveNode {
     }
 
     pub(super) fn node_dialer(&self) -> NodeDialer {
-        NodeDialer { tls: self.tls.clone(), timing: self.config.timing, clock: self.config.surroundings.clock.clone() }
+        NodeDialer { tls: self.tls.clone(), timing: self.config.timing, clock: self.config.env.clock.clone() }
     }
 
     pub(super) fn require_current_manager<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -91,11 +91,8 @@ impl Upgrade for ActiveNode {
     ) -> Result<Response<RestartAgentResponse>, Status> {
         let upgrader = self.authorize_upgrade_request(&request)?;
         let limit = request.metadata().get(Rollback::LIMIT_KEY).and_then(|limit| limit.to_str().ok()?.parse().ok());
-        let restart_result = match limit {
-            Some(milliseconds) => upgrader.restart_within(Duration::from_millis(milliseconds)).await,
-            None => upgrader.restart().await,
-        };
-        restart_result.map_err(executor_error_to_status)?;
+        let limit = limit.ok_or_else(|| crate::version::refusal("the command `skep swarm upgrade` is of"))?;
+        upgrader.restart(Duration::from_millis(limit)).await.map_err(executor_error_to_status)?;
         tracing::info!("restarting the agent for an upgrade");
         Ok(Response::new(RestartAgentResponse {}))
     }

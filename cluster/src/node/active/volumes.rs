@@ -14,11 +14,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::ActiveNode;
 use crate::api::node_volumes_client::NodeVolumesClient;
+use crate::api::node_volumes_server::NodeVolumes;
 use crate::api::{MaintenanceMessage, TransferChunk, VolumeStep, VolumeStepEvent, VolumeStepResult};
+use crate::api::{ReportVolumesRequest, VolumeReport};
 use crate::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
 use crate::node::node_link::NodeDialer;
-use crate::proto::node_volumes_server::NodeVolumes;
-use crate::proto::{ReportVolumesRequest, VolumeReport};
 use crate::transport::{Peer, describe_status};
 
 /// The size of one chunk of volume data sent between nodes. It is chosen so that a chunk and its message header fit into a single HTTP/2

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use super::managers::ManagerReport;
 use super::*;
 use crate::api::{FilesystemUsage, NodeHealth, Problem, ProblemSettings};
+use crate::api::{NodeFinding, NodeFindings};
 use crate::model::{
     Cluster, ContainerStatus, Mode, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule, ServiceSpec,
     TaskState,
 };
-use crate::proto::{NodeFinding, NodeFindings};
 use crate::routes::RouteResolver;
 use crate::sim::{Fate, SECOND, World, image, replicated};
 use crate::store::update;
@@ -29,7 +29,7 @@ struct Swarm {
 impl Swarm {
     fn new() -> Self {
         let mut swarm = Self { world: World::new(0, 1), reports: Reports::default() };
-        swarm.change_cluster(|cluster| cluster.level = crate::store::LEVEL);
+        swarm.change_cluster(|cluster| cluster.level = crate::version::LEVEL);
         ["a", "b", "c"].into_iter().for_each(|id| swarm.world.add_node(id));
         swarm.world.set_fate("bad", Fate::Fails);
         swarm.world.set_fate("done", Fate::Completes);

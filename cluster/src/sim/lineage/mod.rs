@@ -6,7 +6,6 @@
 mod actions;
 mod oracle;
 mod placement;
-mod release_0_2;
 mod repository;
 mod steps;
 mod swarm;
@@ -28,7 +27,6 @@ enum Release {
     Current,
     /// The nodes do not report their volumes, so the managers have only their records.
     WithoutReports,
-    V0_2,
 }
 
 /// Stops after the action that violates one of the invariants.
@@ -108,18 +106,6 @@ fn assert_violates(release: Release, invariants: impl IntoIterator<Item = Invari
         }
     }
     panic!("no seed violates {unbroken:?}");
-}
-
-#[test]
-fn volume_simulation_detects_the_known_data_safety_bugs_of_version_0_2() {
-    let invariants = [
-        Invariant::RestoreReturnsLineage,
-        Invariant::NewestSnapshotStays,
-        Invariant::ShownBackupIsRestorable,
-        Invariant::NoSilentStartOnOtherData,
-        Invariant::PruneKeepsCurrentCopy,
-    ];
-    assert_violates(Release::V0_2, invariants);
 }
 
 #[test]

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
+use super::Release;
 use super::oracle::{Files, Oracle};
 use super::repository::Saved;
 use super::swarm::Swarm;
-use super::{Release, release_0_2};
 use crate::api::{
     CatalogEntry, CheckReport, DataFinding, DataIdentity, DataProbeResult, RestoreItem, VolumeAction, VolumeOperation,
     VolumeOperationKind, VolumeStep, VolumeStepResult,
 };
+use crate::api::{FoundMount, FoundVolume, KeptVolumes};
 use crate::catalog::{self, BackupRequest, Snapshot};
 use crate::data_guard::{self, LocalData};
-use crate::env::Chance;
+use crate::env::Random;
 use crate::inventory::Volumes;
 use crate::model::{Task, TaskCause, TaskReport};
-use crate::proto::{FoundMount, FoundVolume, KeptVolumes};
 use crate::volumes::probes::Probe;
 
 /// The image whose `VOLUME` no spec mounts, and the path of that.
@@ -98,11 +98,8 @@ impl Swarm {
     }
 
     pub(super) fn answer_probe(&mut self, probe: &Probe) -> VolumeStepResult {
-        let (rng, release) = (self.world.rng.clone(), self.release);
+        let rng = self.world.rng.clone();
         let disk = &mut self.host(&probe.node_id).disk;
-        if release == Release::V0_2 {
-            return VolumeStepResult { volumes: disk.keys().cloned().collect(), ..VolumeStepResult::default() };
-        }
         let mut findings = DataProbeResult::default();
         for (name, request) in &probe.volumes {
             let problem = data_guard::probe(request, disk.get_mut(name).map(|it| &mut it.data), &rng.id()).into();
@@ -113,7 +110,7 @@ impl Swarm {
         VolumeStepResult { probe: Some(findings), ..VolumeStepResult::default() }
     }
 
-    /// `operation` is as the store has it, which is what the leader of release 0.2.0 sent.
+    /// `operation` is as the store has it.
     pub(super) fn execute(
         &mut self,
         oracle: &mut Oracle,
@@ -151,7 +148,7 @@ impl Swarm {
         if matches!(step.action(), Download | BackUp) {
             result.snapshots = result.entries.iter().map(|entry| Snapshot::parse(entry).to_api()).collect();
         }
-        if matches!(step.action(), Install | BackUp) && self.release != super::Release::V0_2 {
+        if matches!(step.action(), Install | BackUp) {
             let disk = &self.hosts[node].disk;
             result
                 .identities
@@ -252,12 +249,7 @@ impl Swarm {
             request.record_saved(self.identity(node, Snapshot::parse(entry).volume()), entry);
         }
         let entries = self.repository.entries();
-        let expired = match self.release {
-            Release::Current | Release::WithoutReports => {
-                request.expired(&entries, &saved, &self.repository.damaged_ids()).unwrap()
-            }
-            Release::V0_2 => release_0_2::expired(&entries, operation),
-        };
+        let expired = request.expired(&entries, &saved, &self.repository.damaged_ids()).unwrap();
         for removed in self.repository.remove(&expired) {
             oracle.note(format!("{} expires", removed.entry.id));
             oracle.check_expiry(self.index, &removed, &self.repository.snapshots());
@@ -278,12 +270,7 @@ impl Swarm {
         let is_interrupted = std::mem::take(&mut self.host(node).interrupts_backup);
         let is_good = !is_interrupted || volumes.len() == 1;
         for (name, Volume { files, .. }) in volumes {
-            let tags = match self.release {
-                Release::Current | Release::WithoutReports => {
-                    request.plan(&entries, &name, self.identity(node, &name)).tags
-                }
-                Release::V0_2 => release_0_2::tags(operation, &name),
-            };
+            let tags = request.plan(&entries, &name, self.identity(node, &name)).tags;
             let (id, bytes) = (format!("{:08}", oracle.next_number()), files.writes.len() as u64);
             oracle.note(format!("{node} saves {name} {:?} as {id}", files.writes));
             let entry = CatalogEntry { id, time_ns: request.now_ns, hostname: node.to_owned(), bytes, tags };

@@ -9,26 +9,27 @@ use itertools::Itertools;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use super::Release;
 use super::oracle::{Invariant, Location, Oracle, Slot, Slots, WARNED_START};
 use super::repository::Repository;
 use super::steps::{Disk, Host};
-use super::{Release, release_0_2};
 use crate::api::control_server::Control;
+use crate::api::volume_control_server::VolumeControl;
 use crate::api::{
     Annotations, BackupTarget, BlobKind, CreateBlobRequest, ListVolumesRequest, ListVolumesResponse, VolumeCopy,
     VolumeStepResult,
 };
 use crate::control::ControlService;
 use crate::dispatcher::status::apply_report;
-use crate::env::{AgentEnv, Chance};
+use crate::env::{AgentEnv, Random};
 use crate::inventory::collector::Collector;
 use crate::logs::LogBroker;
 use crate::model::{Cluster, ClusterSpec, ServiceSpec, Task, TaskReport, TaskState};
-use crate::proto::volume_control_server::VolumeControl;
 use crate::sim::world::{Seeded, act};
 use crate::sim::{SECOND, World};
-use crate::store::{LEVEL, MemoryStore, Store, View, create, update};
+use crate::store::{MemoryStore, Store, View, create, update};
 use crate::timing::Timing;
+use crate::version::LEVEL;
 use crate::volumes::distrust_saved_volumes;
 use crate::volumes::probes::ProbePlanner;
 use crate::volumes::steps::{build_step, pending_jobs};
@@ -83,7 +84,7 @@ impl Swarm {
         let cluster = Cluster {
             id: format!("swarm{index}").as_str().into(),
             spec: ClusterSpec { task_history_limit: Some(1), ..ClusterSpec::default() },
-            level: swarm.level(),
+            level: LEVEL,
             backup_targets: vec![target],
             ..Cluster::default()
         };
@@ -101,11 +102,7 @@ impl Swarm {
         let view = View::from_snapshot(state.to_snapshot());
         let mut swarm = Self::with_state(index, self.release, view, self.repository.clone(), self.world.rng.clone());
         swarm.world.change_leader(self.world.now_ns() - swarm.world.now_ns());
-        let unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
-        let actions = match self.release {
-            Release::Current | Release::WithoutReports => distrust_saved_volumes(state, self.world.now_ns()),
-            Release::V0_2 => state.volume_copies().values().map(|copy| unconfirmed(copy)).collect(),
-        };
+        let actions = distrust_saved_volumes(state, self.world.now_ns());
         actions.into_iter().for_each(|action| swarm.world.apply(vec![action]));
         state.nodes().keys().for_each(|node| swarm.world.cut(node));
         swarm.next_node = self.next_node;
@@ -113,16 +110,11 @@ impl Swarm {
         swarm
     }
 
-    fn level(&self) -> u32 {
-        if self.release == Release::V0_2 { release_0_2::LEVEL } else { LEVEL }
-    }
-
     /// Returns the node's ID, which is also its host name.
     pub(super) fn add_node(&mut self) -> String {
-        let (id, level) = (format!("node{}", self.next_node), self.level());
+        let id = format!("node{}", self.next_node);
         self.next_node += 1;
         self.world.add_node(&id);
-        self.world.change_node(&id, |node| node.description.as_mut().unwrap().level = level);
         self.hosts.insert(id.clone(), Host::default());
         id
     }

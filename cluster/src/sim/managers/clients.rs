@@ -23,7 +23,7 @@ use crate::api::{
     Annotations, ContainerSpec, CreateServiceRequest, GetServiceRequest, RemoveServiceRequest, ReplicatedService,
     ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
 };
-use crate::env::{Chance, Clock, SeededRng};
+use crate::env::{Clock, Random, SeededRng};
 use crate::error::{UNTOUCHED_METADATA, error_kind_of_status};
 use crate::transport::Caller;
 

@@ -11,7 +11,7 @@ use skep_common::files::FileError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::env::{Chance, Clock, SeededRng};
+use crate::env::{Clock, Random, SeededRng};
 use crate::raft::{FileSystem, OpenFile};
 
 /// The unit of atomic writes, in bytes.

@@ -8,8 +8,8 @@ use super::Swarm;
 use super::clients::Socket;
 use super::network::Running;
 use crate::api::control_client::ControlClient;
-use crate::proto::dispatcher_client::DispatcherClient;
-use crate::proto::{ListNodesRequest, Node, SessionRequest};
+use crate::api::dispatcher_client::DispatcherClient;
+use crate::api::{ListNodesRequest, Node, SessionRequest};
 use crate::store::Store;
 
 impl Swarm {

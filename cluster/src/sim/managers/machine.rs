@@ -14,7 +14,7 @@ use super::clients::value;
 use super::clock::VirtualClock;
 use super::disk::Disk;
 use super::network::{Network, Running};
-use crate::env::{AgentEnv, Chance, Clock, SeededRng};
+use crate::env::{AgentEnv, Clock, Random, SeededRng};
 use crate::model::{Node, NodeRole};
 use crate::node::{self, NodeError, SimManager};
 use crate::raft::RaftError;

@@ -21,7 +21,7 @@ use skep_common::duration::SECOND_NS;
 use tokio::task::JoinSet;
 
 use crate::api::{ClusterSpec, NodeRole};
-use crate::env::{AgentEnv, Chance, Clock, SeededRng};
+use crate::env::{AgentEnv, Clock, Random, SeededRng};
 use crate::model::{Mode, NodeId};
 use crate::node::bootstrap_managers;
 use crate::store::{Store, View};

@@ -20,7 +20,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, request};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::env::{Chance, Clock, SeededRng};
+use crate::env::{Clock, Random, SeededRng};
 use crate::node::SimManager;
 use crate::timing::Timing;
 use crate::transport::{Caller, WireError};

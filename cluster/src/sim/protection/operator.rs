@@ -10,15 +10,16 @@ use super::file::{File, HOST_PREFIXES, PATHS, Routes, pick};
 use super::requests::{Outcome, send};
 use crate::api::release_control_server::ReleaseControl;
 use crate::api::trial::Change;
+use crate::api::{AcceptRouteRequest, routes_server};
 use crate::api::{
     CreateServiceRequest, ReleaseOptions, ReleaseState, StartReleaseRequest, Trial, UpdateServiceRequest,
 };
 use crate::control::ReleaseDriver;
 use crate::model::{Cluster, ProxySpec, Service};
-use crate::proto::{AcceptRouteRequest, routes_server};
 use crate::routes::{RouteResolver, protection};
 use crate::sim::{Fate, SECOND, World};
-use crate::store::{LEVEL, Store, update};
+use crate::store::{Store, update};
+use crate::version::LEVEL;
 
 const STACKS: [&str; 2] = ["prod", "staging"];
 

@@ -21,8 +21,9 @@ use crate::control::ReleaseDriver;
 use crate::error::Error;
 use crate::model::DependencyCondition::{Completed, Healthy};
 use crate::model::{Annotations, BlobKind, BlobReference, Service, ServiceSpec};
+use crate::store::Store;
 use crate::store::releases::{STACK_LABEL, is_active};
-use crate::store::{LEVEL, Store};
+use crate::version::LEVEL;
 
 const STACK: &str = "shop";
 

@@ -13,7 +13,7 @@ use std::ops::Range;
 use self::scenario::{Method, Scenario};
 use self::stack::{FAILURES, SERVICES};
 use crate::api::ReleaseState;
-use crate::store::{LEVEL, RECORDS_SINCE};
+use crate::version::LEVEL;
 
 const DEFAULT_SEEDS: u64 = 8;
 const DEPLOYS_PER_SEED: usize = 5;
@@ -57,7 +57,7 @@ fn random_releases_start_only_admitted_specs_and_keep_services_up() {
 #[test]
 fn random_updates_without_a_release_start_only_admitted_specs_and_keep_services_up() {
     for seed in seeds() {
-        run_random_deploys(seed, if seed % 2 == 0 { LEVEL } else { RECORDS_SINCE - 1 }, &[Method::Updates]);
+        run_random_deploys(seed, if seed % 2 == 0 { LEVEL } else { LEVEL - 1 }, &[Method::Updates]);
     }
 }
 

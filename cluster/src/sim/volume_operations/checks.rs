@@ -4,9 +4,9 @@ use tonic::Request;
 
 use super::fixture::*;
 use crate::api::backup_control_server::BackupControl;
+use crate::api::volume_control_server::VolumeControl;
+use crate::api::*;
 use crate::model::ServiceSpec;
-use crate::proto::volume_control_server::VolumeControl;
-use crate::proto::*;
 
 #[test]
 fn backup_check_marks_backup_with_corrupt_snapshot_failed_until_next_success() {
@@ -42,16 +42,14 @@ fn daily_backup_check_detects_missing_and_reappearing_snapshot() {
 
 #[test]
 fn backup_target_url_change_invalidates_earlier_backups() {
-    for level in [2, 3] {
-        let mut site = Site::at_level(level, database(1, &["data"]));
-        let old = site.back_up_by_hand().unwrap();
-        site.listing.0.lock().unwrap().clear();
-        let target = Some(BackupTarget { url: "/new".into(), ..site.world.view.backup_targets()[0].clone() });
-        let request = Request::new(PutBackupTargetRequest { target, replace: true });
-        call(&mut site.world, async |it| VolumeControl::put_backup_target(it, request).await).unwrap();
-        assert_eq!(site.outcome(&old.id).phase(), VolumePhase::Failed);
-        assert_eq!((site.backups().len(), site.problem("data") + &site.problem("")), (2, String::new()));
-    }
+    let mut site = Site::new(database(1, &["data"]));
+    let old = site.back_up_by_hand().unwrap();
+    site.listing.0.lock().unwrap().clear();
+    let target = Some(BackupTarget { url: "/new".into(), ..site.world.view.backup_targets()[0].clone() });
+    let request = Request::new(PutBackupTargetRequest { target, replace: true });
+    call(&mut site.world, async |it| VolumeControl::put_backup_target(it, request).await).unwrap();
+    assert_eq!(site.outcome(&old.id).phase(), VolumePhase::Failed);
+    assert_eq!((site.backups().len(), site.problem("data") + &site.problem("")), (2, String::new()));
 }
 
 #[test]

@@ -9,14 +9,14 @@ use tonic::{Request, Response, Status};
 
 use crate::api::backup_control_server::BackupControl;
 use crate::api::control_server::Control;
+use crate::api::volume_control_server::VolumeControl;
+use crate::api::*;
 use crate::catalog::{self, BackupRequest, Snapshot};
 use crate::control::ControlService;
 use crate::model::{Cluster, ServiceSpec};
-use crate::proto::volume_control_server::VolumeControl;
-use crate::proto::*;
 use crate::sim::volumes::stateful;
 use crate::sim::{SECOND, World};
-use crate::store::{LEVEL, Store, update};
+use crate::store::{Store, update};
 use crate::volumes::backup_health;
 use crate::volumes::driver::StepTransport;
 use crate::volumes::steps::{build_step, pending_jobs};
@@ -48,13 +48,10 @@ pub(super) fn call<T>(
     response.map(Response::into_inner).map_err(|status| status.message().to_owned())
 }
 
-pub(super) fn add_target(world: &mut World, level: u32) -> Arc<Listing> {
+pub(super) fn add_target(world: &mut World) -> Arc<Listing> {
     let target = BackupTarget { name: TARGET.into(), password_secret: "password".into(), ..Default::default() };
-    world.apply(vec![update(Cluster {
-        level,
-        backup_targets: vec![target],
-        ..Cluster::clone(world.view.cluster().unwrap())
-    })]);
+    world
+        .apply(vec![update(Cluster { backup_targets: vec![target], ..Cluster::clone(world.view.cluster().unwrap()) })]);
     let annotations = Some(Annotations { name: "password".into(), ..Default::default() });
     let secret =
         CreateBlobRequest { kind: BlobKind::Secret.into(), annotations, data: "x".into(), ..Default::default() };
@@ -114,12 +111,8 @@ pub(super) struct Site {
 impl Site {
     /// Three nodes, and the running service `s`.
     pub(super) fn new(spec: ServiceSpec) -> Self {
-        Self::at_level(LEVEL, spec)
-    }
-
-    pub(super) fn at_level(level: u32, spec: ServiceSpec) -> Self {
         let mut world = World::new(3, 0);
-        let listing = add_target(&mut world, level);
+        let listing = add_target(&mut world);
         world.add_service("s", spec).unwrap();
         world.ticks(12);
         Self {

@@ -5,10 +5,9 @@ use tonic::Request;
 use super::fixture::*;
 use crate::api::VolumeOperationKind::{Move, Prune, SwarmBackup};
 use crate::api::backup_control_server::BackupControl;
+use crate::api::*;
 use crate::catalog::Snapshot;
-use crate::proto::*;
-use crate::sim::{SECOND, scale};
-use crate::store::VOLUMES_SINCE;
+use crate::sim::SECOND;
 use crate::volumes::distrust_saved_volumes;
 use crate::volumes::steps::build_step;
 
@@ -97,34 +96,6 @@ fn volume_restore_groups_per_volume_snapshots_of_skep_0_2_by_time() {
     assert!(["saved separately", "index is not restored"].iter().all(|text| plan.notes.concat().contains(text)));
 }
 
-#[test]
-fn node_of_release_0_2_backs_up_one_volume_at_a_time_and_applies_no_retention() {
-    let mut site = Site::new(database(1, &["data", "wal"]));
-    let set = site.back_up_by_hand().unwrap();
-    site.world.change_node("node0", |node| node.description.as_mut().unwrap().level = VOLUMES_SINCE);
-    assert!(site.restore(restore_request("", "")).unwrap_err().contains("scale the service to 0"));
-    site.world.update_service("s", scale(0)).unwrap();
-    site.run_after(0);
-    site.restore(restore_request("", "")).unwrap();
-    let download = site.steps(VolumeAction::Download)[0].operation.as_ref().unwrap();
-    assert_eq!((download.volumes.len(), &download.snapshot), (1, &set.snapshot_id));
-    site.run_after(HOUR);
-    let backup = site.backups()[1];
-    assert_eq!((backup.volumes.len(), backup.backup.as_ref().unwrap().keep), (1, None));
-    assert!(backup.note.contains("no snapshot expires") && backup.note.contains("without the task's other volumes"));
-}
-
-#[test]
-fn swarm_with_skep_0_2_manager_runs_backups_but_rejects_backup_check() {
-    let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
-    site.run_after(HOUR);
-    site.restore(restore_request("", "")).unwrap();
-    assert!(site.check().unwrap_err().contains("upgrade the other managers"));
-    assert!(site.health("data")[0].last_good_ns > 0);
-    assert!(site.world.view.to_snapshot().objects.iter().all(|object| object.record.is_none()));
-    assert!(site.world.view.operations().all(|run| run.purpose() != OperationPurpose::Check));
-}
-
 fn resume(site: &mut Site, is_drill: bool) -> Result<BackupWriter, String> {
     let request = Request::new(ResumeBackupsRequest { is_drill });
     Ok(call(&mut site.world, async |it| BackupControl::resume_backups(it, request).await)?.writer.unwrap())
@@ -136,7 +107,7 @@ fn restore_swarm(site: &mut Site) {
 
 #[test]
 fn restored_swarm_writes_no_backups_until_backup_resume() {
-    let mut site = Site::at_level(VOLUMES_SINCE, database(1, &["data"]));
+    let mut site = Site::new(database(1, &["data"]));
     let backup = site.back_up_by_hand().unwrap();
     assert!(resume(&mut site, false).unwrap_err().contains("neither restored"));
     restore_swarm(&mut site);

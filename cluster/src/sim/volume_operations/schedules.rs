@@ -2,7 +2,7 @@
 
 use super::fixture::*;
 use crate::api::VolumeOperationKind::Move;
-use crate::proto::*;
+use crate::api::*;
 use crate::sim::SECOND;
 use crate::store::{create, update};
 

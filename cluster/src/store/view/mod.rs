@@ -12,14 +12,12 @@ use super::events::EventSubject;
 use super::groups::{NodeGroup, ServiceGroup};
 use super::names::NamedTable;
 use super::requests::CompletedRequests;
-use super::{DETAILS_SINCE, schema_level};
+use super::schema_level;
+use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
 use crate::api::{Record, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
 use crate::model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
     ServiceId, Task, TaskId, TaskState,
-};
-use crate::proto::{
-    Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action,
 };
 
 #[cfg(test)]
@@ -350,8 +348,8 @@ impl View {
             .chain(all(&self.records))
             .chain(all(self.secrets_and_configs.objects_by_id()));
         let mut objects: Vec<Object> = store_objects.collect();
-        if schema_level(self) < DETAILS_SINCE {
-            objects.iter_mut().for_each(Object::convert_to_view);
+        if schema_level(self) < crate::version::LEVEL {
+            objects.iter_mut().for_each(crate::previous_release::to_stored_form);
         }
         StoreSnapshot { objects, version: self.version, requests: self.requests.to_snapshot(), version_base: self.base }
     }
@@ -371,27 +369,6 @@ impl View {
             view.insert_object(object);
         }
         view
-    }
-
-    /// Returns the stored object `id` as a protobuf message. Returns `None` if it does not exist, or if it is a generic `Record`.
-    pub(super) fn object_as_proto(&self, id: &ObjectId) -> Option<Object> {
-        fn to_proto<K: Ord, V: Clone + Into<Object>>(table: &Table<K, V>, id: &K) -> Option<Object> {
-            table.get(id).map(|stored_object| V::clone(stored_object).into())
-        }
-        match id {
-            ObjectId::Cluster => self.cluster().map(|cluster| Cluster::clone(cluster).into()),
-            ObjectId::Node(id) => to_proto(&self.nodes, id),
-            ObjectId::Service(id) => to_proto(self.services.objects_by_id(), id),
-            ObjectId::Task(id) => to_proto(&self.tasks, id),
-            ObjectId::Network(id) => to_proto(self.networks.objects_by_id(), id),
-            ObjectId::Attachment(id) => to_proto(&self.attachments, id),
-            ObjectId::VolumeOperation(id) => to_proto(&self.volume_operations, id),
-            ObjectId::VolumeCopy(id) => to_proto(&self.volume_copies, id),
-            ObjectId::RouteCertificate(id) => to_proto(&self.route_certificates, id),
-            ObjectId::RouteAuthority(id) => to_proto(&self.route_authorities, id),
-            ObjectId::Record(_) => None,
-            ObjectId::Blob(id) => to_proto(self.secrets_and_configs.objects_by_id(), id),
-        }
     }
 
     /// The stored object's version; `None` if there is none.
@@ -472,17 +449,18 @@ impl View {
         self.insert_object(object);
     }
 
-    fn insert_object(&mut self, object: Object) {
+    fn insert_object(&mut self, mut object: Object) {
+        crate::migrate::stored_object(&mut object);
         if let Some(record) = object.record {
             return put_object(&mut self.records, *record, |record| &record.id);
         }
-        let Object { object: Some(object), details, .. } = object else { return };
+        let Some(object) = object.object else { return };
         match object {
             object::Object::Cluster(typed_object) => {
                 put_object(&mut self.clusters, Cluster::from(typed_object), |typed_object| &typed_object.id)
             }
-            object::Object::Node(typed_object) => self.insert_node(Node::from_stored(typed_object, details)),
-            object::Object::Service(typed_object) => self.insert_service(Service::from_stored(*typed_object, details)),
+            object::Object::Node(typed_object) => self.insert_node(Node::from(typed_object)),
+            object::Object::Service(typed_object) => self.insert_service(Service::from(*typed_object)),
             object::Object::Network(typed_object) => {
                 let object = Network::from(typed_object);
                 self.networks.upsert(object.id.clone(), object);
@@ -506,7 +484,7 @@ impl View {
                 let object = Blob::from(typed_object);
                 self.secrets_and_configs.upsert(object.id.clone(), object);
             }
-            object::Object::Task(typed_object) => self.insert_task(Task::from_stored(*typed_object, details)),
+            object::Object::Task(typed_object) => self.insert_task(Task::from(*typed_object)),
         }
     }
 

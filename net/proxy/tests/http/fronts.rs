@@ -44,7 +44,12 @@ async fn behind_front(routes: &[&str], routers: &[(&str, &str, &str)]) -> Fixtur
         routes: &Vec::from_iter(routes.iter().map(ToString::to_string)),
         published_targets: Vec::new(),
     };
-    let mut resolved = skep_routes::resolve(&[&Declaration::parse(&input, !routers.is_empty())]);
+    let mut resolved = skep_routes::resolve(
+        &[&Declaration::parse(&input, (!routers.is_empty()).then(Default::default).as_ref())],
+        &Default::default(),
+        &Default::default(),
+    )
+    .0;
     assert_eq!(resolved.problems, []);
     let proxy = Fixture::new(resolved.services.remove(0).routes).await;
     trust(&proxy, TRUSTED, "");

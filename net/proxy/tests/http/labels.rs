@@ -10,10 +10,15 @@ use crate::fixture::{Fixture, accept, write};
 fn declare(routes: &[String], labels: &BTreeMap<String, String>) -> Vec<Route> {
     let parse = |name, routes, labels| {
         let input = ServiceInput { id: name, name, aliases: vec![], labels, routes, published_targets: vec![80] };
-        Declaration::parse(&input, true)
+        Declaration::parse(&input, Some(&Default::default()))
     };
     let helper = BTreeMap::from([("traefik.http.services.helper.loadbalancer.server.port".into(), "80".into())]);
-    let resolved = resolve(&[&parse("web", routes, labels), &parse("helper", &[], &helper)]);
+    let resolved = resolve(
+        &[&parse("web", routes, labels), &parse("helper", &[], &helper)],
+        &Default::default(),
+        &Default::default(),
+    )
+    .0;
     let routes = Vec::from_iter(resolved.services.into_iter().flat_map(|service| service.routes));
     assert!(matches!(routes[..], [Route { error: None, .. }]), "{routes:?}");
     routes

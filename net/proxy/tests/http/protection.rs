@@ -32,9 +32,9 @@ pub(crate) fn routers(routers: &[&str]) -> Vec<Route> {
         routes: &[],
         published_targets: vec![80],
     };
-    let declaration = Declaration::parse(&input, true);
+    let declaration = Declaration::parse(&input, Some(&Default::default()));
     assert_eq!(declaration.errors(), [""; 0]);
-    resolve(&[&declaration]).services.remove(0).routes
+    resolve(&[&declaration], &Default::default(), &Default::default()).0.services.remove(0).routes
 }
 
 /// `expected` is a list of `PATH=STATUS` for the host `a.test`.

@@ -2,8 +2,9 @@
 
 use serde_json::json;
 
+use super::resolve;
 use super::{assert_mentions, routes, service};
-use crate::{Declaration, resolve};
+use crate::Declaration;
 
 /// `options` are separated by spaces.
 fn with_middleware(kind: &str, options: &str) -> Declaration {
@@ -44,27 +45,13 @@ fn harmless_ignored_traefik_middleware_option_is_reported() {
 }
 
 #[test]
-fn middleware_json_for_v0_2_proxy_drops_ignored_options_and_keeps_the_rest() {
-    let auth = json!({"url": "https://b.com", "target": null, "request_headers": [], "response_headers": []});
-    let sts = json!({"request": [], "response": [["strict-transport-security", "max-age=1"]]});
-    let strategy = json!({"depth": 1, "excluded": [], "ipv6_subnet": null});
-    for (declaration, expected) in [
-        (with_middleware("buffering", "maxrequestbodybytes=1"), json!({"MaxBody": 1})),
-        (with_middleware("compress", "minresponsebodybytes=1"), json!("Compress")),
-        (with_middleware("forwardauth", "address=https://b.com trustforwardheader=true"), json!({"ForwardAuth": auth})),
-        (with_middleware("headers", "stsseconds=1"), json!({"Headers": sts})),
-        (with_middleware("ipallowlist", "sourcerange=::1 rejectstatuscode=404"), json!({"Allow": ["::1/128"]})),
-        (
-            with_middleware("ipallowlist", "sourcerange=::1 ipstrategy.depth=1"),
-            json!({"AllowList": {"networks": ["::1/128"], "strategy": strategy, "status": 403}}),
-        ),
-        (service("web", &["a:80,buffer"], ""), json!({"Buffer": {"max_response_bytes": null}})),
-    ] {
-        let service = resolve(&[&declaration]).services.remove(0);
-        let is_unknown = expected.get("AllowList").or(expected.get("Buffer")).is_some();
-        assert_eq!(service.routes[0].is_refused_by_release_0_2(), is_unknown, "{expected}");
-        let sent = json!(service);
-        assert_eq!(sent["routes"][0]["middlewares"], json!([expected]));
-        assert_eq!(service, serde_json::from_value(sent).unwrap());
-    }
+fn routes_are_sent_whole_and_read_also_as_a_leader_of_0_3_0_sends_them() {
+    let service =
+        resolve(&[&with_middleware("ipallowlist", "sourcerange=::1 rejectstatuscode=404")]).services.remove(0);
+    let mut sent = json!(service);
+    assert_eq!(sent["routes"], json!(service.routes));
+    assert_eq!(service, serde_json::from_value(sent.clone()).unwrap());
+    sent["full_routes"] = sent["routes"].clone();
+    sent["routes"][0]["middlewares"] = json!([{"Allow": ["::1/128"]}]);
+    assert_eq!(service, serde_json::from_value(sent).unwrap());
 }

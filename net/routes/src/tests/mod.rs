@@ -12,6 +12,10 @@ use std::collections::BTreeMap;
 
 use crate::{Declaration, Route, ServiceInput};
 
+fn resolve(services: &[&Declaration]) -> crate::Resolved {
+    crate::resolve(services, &Default::default(), &BTreeMap::new()).0
+}
+
 /// The password is `secret`.
 const USER: &str = "ann:$apr1$Zx3.k9/Q$M90Z3Nn7jTYtqatdZ4Rfk0";
 
@@ -34,11 +38,11 @@ fn service(name: &str, routes: &[&str], labels: &str) -> Declaration {
         routes: &routes,
         published_targets: vec![80],
     };
-    Declaration::parse(&input, true)
+    Declaration::parse(&input, Some(&Default::default()))
 }
 
 fn routes(services: &[&Declaration]) -> Vec<Route> {
-    crate::resolve(services).services.into_iter().flat_map(|service| service.routes).collect()
+    resolve(services).services.into_iter().flat_map(|service| service.routes).collect()
 }
 
 #[track_caller]

@@ -1,7 +1,8 @@
 //! Precedence, conflicts, certificates and links between services.
 
+use super::resolve;
 use super::{assert_mentions, routes, service};
-use crate::{Declaration, Middleware, Schemes, resolve};
+use crate::{Declaration, Middleware, Schemes};
 
 #[test]
 fn route_precedence_is_exact_host_then_longest_path() {

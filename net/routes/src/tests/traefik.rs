@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
+use super::resolve;
 use super::{USER, assert_mentions, routes, service};
-use crate::{Declaration, HostMatch, Protocol, Route, Schemes, Severity, Target, compile_regex, resolve};
+use crate::{Declaration, HostMatch, Protocol, Route, Schemes, Severity, Target, compile_regex};
 
 fn refusals(service: &Declaration) -> Vec<String> {
     assert_eq!(service.errors(), [""; 0]);

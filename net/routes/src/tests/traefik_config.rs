@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{USER, assert_mentions};
-use crate::{
-    Context, Declaration, FILE_PROVIDER, Middleware, Resolved, Route, ServiceInput, Severity, TraefikConfig,
-    resolve_with,
-};
+use crate::{Context, Declaration, FILE_PROVIDER, Middleware, Resolved, Route, ServiceInput, Severity, TraefikConfig};
 
 const PORTS: &str = "E.plain.address=:80; E.safe.address=:443; E.vpn.address=:8443; certificatesResolvers.le.acme=true";
 const ROUTER: &str = "R.r.rule=Host(`a.com`)";
@@ -29,9 +26,14 @@ fn resolve_in(context: Context, fixed: &str, files: &str, labels: &[&str]) -> Re
     let services = Vec::from_iter(["shop_web", "other"].into_iter().zip(labels).map(|(name, labels)| {
         let labels = &options("traefik.", labels);
         let input = ServiceInput { id: name, name, aliases: vec![], labels, routes: &[], published_targets: vec![80] };
-        Declaration::parse_with(&input, Some(&config))
+        Declaration::parse(&input, Some(&config))
     }));
-    resolve_with(&Vec::from_iter(&services), &Context { traefik: Some(Arc::new(config)), ..context })
+    crate::resolve(
+        &Vec::from_iter(&services),
+        &Context { traefik: Some(Arc::new(config)), ..context },
+        &Default::default(),
+    )
+    .0
 }
 
 fn resolve(fixed: &str, files: &str, labels: &str) -> Resolved {

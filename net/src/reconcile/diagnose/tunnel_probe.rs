@@ -21,7 +21,6 @@ const LOSS_PERCENT_MIN: u16 = 10;
 
 /// The result of pinging a node through the tunnel. A reply proves both directions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum TunnelState {
     /// The ping through the tunnel got no reply.
     Silent,

@@ -33,7 +33,7 @@ fn reached_from_everywhere(filters_bridged: &'static str) {
         assert_eq!(endpoint.mac.to_string(), "02:42:ac:11:00:02");
         assert!(endpoint.default_route && endpoint.gateway == Some(Ipv4Addr::new(172, 17, 0, 1)));
         let server = Server::start(&web.namespace, 80, "web");
-        let other = host.net.connect(&container(&host, 2, "bridge")).unwrap();
+        let other = host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
         let address = endpoint.address.addr();
 
         assert_eq!(tcp_request_with_retries(None, address, 80), "web 172.17.0.1");
@@ -87,7 +87,7 @@ fn reached_over_ipv6(filters_bridged: &'static str) {
         let address = web.endpoints[0].ipv6.as_ref().unwrap().address.addr();
         assert!(subnet.contains(&address));
         let _server = Server::start_ipv6(&web.namespace, 80, "web");
-        let other = host.net.connect(&container(&host, 2, "six")).unwrap();
+        let other = host.net.connect(&container(&host, 2, "six"), &[]).unwrap();
 
         assert!(tcp_request_with_retries(Some(&other.namespace), address, 80).starts_with("web fd"));
         let host_address: Ipv6Addr = "2001:db8::1".parse().unwrap();
@@ -139,7 +139,7 @@ fn bridge_network_can_be_ipv6_only() {
         assert_eq!((web.endpoints[0].ipv4(), web.endpoints[0].addresses().count()), (None, 1));
         assert_eq!(inside(&web.namespace, "ip", &["-4", "addr", "show", "dev", "eth0"]), "");
         let _server = Server::start_ipv6(&web.namespace, 80, "web");
-        let other = host.net.connect(&container(&host, 2, "six")).unwrap();
+        let other = host.net.connect(&container(&host, 2, "six"), &[]).unwrap();
         let address = web.endpoints[0].ipv6.as_ref().unwrap().address.addr();
         assert!(tcp_request_with_retries(Some(&other.namespace), address, 80).starts_with("web fd"));
         let host_address: Ipv6Addr = "2001:db8::1".parse().unwrap();
@@ -179,9 +179,9 @@ fn host_port_is_allocated_to_single_container() {
             intent.ports.push(published(host_ip, host_port, 80));
             intent
         };
-        let first = host.net.connect(&with_port(1, None, Some(8080))).unwrap();
+        let first = host.net.connect(&with_port(1, None, Some(8080)), &[]).unwrap();
         assert_eq!(first.ports[0].host_port, 8080);
-        let failure = host.net.connect(&with_port(2, None, Some(8080))).unwrap_err().to_string();
+        let failure = host.net.connect(&with_port(2, None, Some(8080)), &[]).unwrap_err().to_string();
         assert_eq!(
             failure,
             "Bind for 0.0.0.0:8080 failed: port is already allocated (by container c1): publish another one"
@@ -189,16 +189,16 @@ fn host_port_is_allocated_to_single_container() {
         assert!(host.net.sandbox(&id(2)).unwrap().is_none());
         assert_eq!(host.namespaces().len(), 1);
         let listener = Server::start_here(Ipv4Addr::UNSPECIFIED, 8081, "other");
-        let failure = host.net.connect(&with_port(3, None, Some(8081))).unwrap_err();
+        let failure = host.net.connect(&with_port(3, None, Some(8081)), &[]).unwrap_err();
         assert!(failure.to_string().contains("address already in use"), "{failure}");
         drop(listener);
-        host.net.connect(&with_port(3, None, Some(8081))).unwrap();
-        let chosen = host.net.connect(&with_port(4, None, None)).unwrap().ports[0].host_port;
+        host.net.connect(&with_port(3, None, Some(8081)), &[]).unwrap();
+        let chosen = host.net.connect(&with_port(4, None, None), &[]).unwrap().ports[0].host_port;
         assert!((32768..=60999).contains(&chosen));
-        let reconnected = host.net.connect(&with_port(4, None, None)).unwrap().ports[0].host_port;
+        let reconnected = host.net.connect(&with_port(4, None, None), &[]).unwrap().ports[0].host_port;
         assert_eq!(chosen, reconnected);
         let missing = with_port(5, Some(Ipv4Addr::new(203, 0, 113, 1)), Some(80));
-        assert!(matches!(host.net.connect(&missing), Err(Error::HostAddressMissing { .. })));
+        assert!(matches!(host.net.connect(&missing, &[]), Err(Error::HostAddressMissing { .. })));
     });
 }
 
@@ -209,7 +209,7 @@ fn restarted_container_regains_its_host_port_unless_in_use() {
         let start = |number| {
             let mut intent = container(&host, number, "bridge");
             intent.ports.push(published(None, None, 80));
-            host.net.connect(&intent).unwrap().ports[0].host_port
+            host.net.connect(&intent, &[]).unwrap().ports[0].host_port
         };
         let first = start(1);
         host.net.disconnect(&id(1)).unwrap();
@@ -227,7 +227,7 @@ fn close_ports_refuses_new_connections_to_published_port_but_keeps_open_ones() {
         let host = Machine::new();
         let mut intent = container(&host, 1, "bridge");
         intent.ports.push(published(None, Some(8080), 80));
-        let web = host.net.connect(&intent).unwrap();
+        let web = host.net.connect(&intent, &[]).unwrap();
         let listener =
             in_namespace(&web.namespace, || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap()).unwrap();
         let port = (Ipv4Addr::LOCALHOST, 8080);
@@ -243,8 +243,8 @@ fn close_ports_refuses_new_connections_to_published_port_but_keeps_open_ones() {
         // The container still owns its ports, which reopen when it restarts.
         let mut other = container(&host, 2, "bridge");
         other.ports.push(published(None, Some(8080), 80));
-        assert!(matches!(host.net.connect(&other), Err(Error::PortAllocated { .. })));
-        host.net.connect(&intent).unwrap();
+        assert!(matches!(host.net.connect(&other, &[]), Err(Error::PortAllocated { .. })));
+        host.net.connect(&intent, &[]).unwrap();
         assert!(TcpStream::connect(port).is_ok());
     });
 }
@@ -288,9 +288,9 @@ fn bridge_networks_are_isolated_and_have_unique_names() {
         assert!(matches!(host.net.networks().create(&overlapping), Err(Error::SubnetOverlaps { .. })));
         let mut first = container(&host, 1, "one");
         first.endpoints[0].aliases.push("DB".to_owned());
-        let first = host.net.connect(&first).unwrap();
-        let second = host.net.connect(&container(&host, 2, "two")).unwrap();
-        let third = host.net.connect(&container(&host, 3, "one")).unwrap();
+        let first = host.net.connect(&first, &[]).unwrap();
+        let second = host.net.connect(&container(&host, 2, "two"), &[]).unwrap();
+        let third = host.net.connect(&container(&host, 3, "one"), &[]).unwrap();
         let _server = Server::start(&first.namespace, 80, "first");
         let address = first.endpoints[0].address.addr();
         assert!(tcp_request_with_retries(Some(&third.namespace), address, 80).starts_with("first "));
@@ -303,12 +303,12 @@ fn bridge_networks_are_isolated_and_have_unique_names() {
         // Joining a second network and leaving the first, while running.
         let mut moved = container(&host, 3, "two");
         moved.endpoints.push(EndpointIntent::new(NetworkRef::Local(one.id.clone())));
-        let moved = host.net.connect(&moved).unwrap();
+        let moved = host.net.connect(&moved, &[]).unwrap();
         assert_eq!(
             moved.endpoints.iter().map(|endpoint| endpoint.interface.as_str()).collect::<Vec<_>>(),
             ["eth1", "eth0"]
         );
-        host.net.connect(&container(&host, 3, "two")).unwrap();
+        host.net.connect(&container(&host, 3, "two"), &[]).unwrap();
         let links = inside(&third.namespace, "ip", &["-br", "link"]);
         assert!(links.contains("eth1") && !links.contains("eth0"), "{links}");
         host.net.disconnect(&id(1)).unwrap();
@@ -325,8 +325,8 @@ fn internal_network_has_no_external_connectivity() {
         let outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
         let spec = NetworkSpec { name: "inner".to_owned(), internal: true, ..NetworkSpec::default() };
         host.net.networks().create(&spec).unwrap();
-        let one = host.net.connect(&container(&host, 1, "inner")).unwrap();
-        let two = host.net.connect(&container(&host, 2, "inner")).unwrap();
+        let one = host.net.connect(&container(&host, 1, "inner"), &[]).unwrap();
+        let two = host.net.connect(&container(&host, 2, "inner"), &[]).unwrap();
         let _far = Server::start(&outside.path, 9000, "far");
         let _one = Server::start(&one.namespace, 80, "one");
         assert!(
@@ -354,21 +354,21 @@ fn interrupted_connect_is_repaired_and_dead_sandboxes_are_removed() {
         let intent = container(&host, 1, "bridge");
         // A killed connect leaves a plain file at the namespace's mount point.
         std::fs::write(host.net.paths().namespace_file("000000000001"), b"").unwrap();
-        let sandbox = host.net.connect(&intent).unwrap();
+        let sandbox = host.net.connect(&intent, &[]).unwrap();
         inside(&sandbox.namespace, "ip", &["link", "del", "eth0"]);
-        host.net.connect(&intent).unwrap();
+        host.net.connect(&intent, &[]).unwrap();
         assert!(inside(&sandbox.namespace, "ip", &["-br", "addr"]).contains("172.17.0.2/16"));
         inside(&sandbox.namespace, "ip", &["addr", "flush", "dev", "eth0"]);
         run("nft", &["flush", "ruleset"]);
-        host.net.connect(&intent).unwrap();
+        host.net.connect(&intent, &[]).unwrap();
         assert!(inside(&sandbox.namespace, "ip", &["-br", "addr"]).contains("172.17.0.2/16"));
         assert!(inside(&sandbox.namespace, "ip", &["route"]).contains("default via 172.17.0.1"));
         assert!(run("nft", &["list", "ruleset"]).contains("masquerade"));
-        host.net.connect(&container(&host, 2, "bridge")).unwrap();
+        host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
         let removed = host.net.disconnect_dead_sandboxes(|id| *id == common::id(2)).unwrap();
         assert_eq!(removed, [id(1)]);
         assert_eq!(host.namespaces(), ["000000000002"]);
-        let third = host.net.connect(&container(&host, 3, "bridge")).unwrap();
+        let third = host.net.connect(&container(&host, 3, "bridge"), &[]).unwrap();
         assert_eq!(third.endpoints[0].address.addr(), Ipv4Addr::new(172, 17, 0, 2));
     });
 }
@@ -382,7 +382,7 @@ fn container_without_networks_does_not_read_other_sandbox_records() {
         let _server = Server::start(&web.namespace, 80, "web");
         tcp_request_with_retries(None, Ipv4Addr::LOCALHOST, 8080);
         std::fs::write(&record, b"{").unwrap();
-        let isolated = host.net.connect(&SandboxIntent::new(id(2), "alone")).unwrap();
+        let isolated = host.net.connect(&SandboxIntent::new(id(2), "alone"), &[]).unwrap();
         assert!(inside(&isolated.namespace, "ip", &["-br", "addr"]).contains("127.0.0.1/8"));
         host.net.disconnect(&id(2)).unwrap();
         assert_eq!(host.namespaces(), ["000000000001"]);
@@ -396,7 +396,7 @@ fn disconnect_removes_nftables_rules_left_by_killed_network_change() {
         let host = Machine::new();
         let record = host.net.paths().run_root.join(format!("net/sandboxes/{}.json", id(1)));
         connect_web(&host, "bridge", None);
-        host.net.connect(&SandboxIntent::new(id(1), "web")).unwrap();
+        host.net.connect(&SandboxIntent::new(id(1), "web"), &[]).unwrap();
         let saved_record = std::fs::read(&record).unwrap();
         connect_web(&host, "bridge", None);
         // Simulate a kill after the record was written, but before the kernel was updated.
@@ -410,14 +410,14 @@ fn disconnect_removes_nftables_rules_left_by_killed_network_change() {
 fn disconnect_takes_veth_down_while_namespace_is_held_open() {
     on_a_host(|| {
         let host = Machine::new();
-        let before = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+        let before = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
         let are_up = || run("ip", &["-o", "link", "show", "up", "type", "veth"]);
         assert!(!are_up().is_empty());
         // Hold the namespace open, as a container that shares its network does.
         let _held = std::fs::File::open(&before.namespace).unwrap();
         host.net.disconnect(&id(1)).unwrap();
         assert_eq!(are_up(), "");
-        let after = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+        let after = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
         assert_eq!(after, before);
         let _server = Server::start(&after.namespace, 80, "c1");
         assert!(tcp_request_with_retries(None, after.endpoints[0].address.addr(), 80).starts_with("c1 "));
@@ -437,10 +437,10 @@ fn macvlan_address_is_reusable_while_old_namespace_is_held_open() {
             ..NetworkSpec::default()
         };
         host.net.networks().create(&spec).unwrap();
-        let before = host.net.connect(&container(&host, 1, "lan")).unwrap();
+        let before = host.net.connect(&container(&host, 1, "lan"), &[]).unwrap();
         let _held = std::fs::File::open(&before.namespace).unwrap();
         host.net.disconnect(&id(1)).unwrap();
-        assert_eq!(host.net.connect(&container(&host, 1, "lan")).unwrap(), before);
+        assert_eq!(host.net.connect(&container(&host, 1, "lan"), &[]).unwrap(), before);
     });
 }
 
@@ -450,28 +450,28 @@ fn failed_network_connect_is_rolled_back() {
         let host = Machine::new();
         let mut intent = container(&host, 1, "bridge");
         intent.sysctls.insert("net.ipv4.no_such_setting".to_owned(), "1".to_owned());
-        assert!(matches!(host.net.connect(&intent), Err(Error::Sysctl { .. })));
+        assert!(matches!(host.net.connect(&intent, &[]), Err(Error::Sysctl { .. })));
         assert_eq!(host.namespaces(), Vec::<String>::new());
         assert!(host.net.sandboxes().unwrap().is_empty());
         until_links_are_gone();
-        let isolated = host.net.connect(&SandboxIntent::new(id(2), "none")).unwrap();
+        let isolated = host.net.connect(&SandboxIntent::new(id(2), "none"), &[]).unwrap();
         assert_eq!(inside(&isolated.namespace, "ip", &["-br", "link"]).lines().count(), 1);
         assert!(inside(&isolated.namespace, "ip", &["-br", "addr"]).contains("127.0.0.1/8"));
         host.net.disconnect(&id(2)).unwrap();
         let unknown = NetworkRef::Local(NetworkId::new("f".repeat(64)).unwrap());
         intent.endpoints[0] = EndpointIntent::new(unknown);
-        assert!(matches!(host.net.connect(&intent), Err(Error::NetworkNotFound { .. })));
+        assert!(matches!(host.net.connect(&intent, &[]), Err(Error::NetworkNotFound { .. })));
         assert_eq!(host.namespaces(), Vec::<String>::new());
         // The rollback restores the previous connection, although its namespace was lost meanwhile.
-        let before = host.net.connect(&SandboxIntent::new(id(4), "before")).unwrap();
+        let before = host.net.connect(&SandboxIntent::new(id(4), "before"), &[]).unwrap();
         run("umount", &[before.namespace.to_str().unwrap()]);
         let mut wrong = SandboxIntent::new(id(4), "before");
         wrong.sysctls.insert("net.ipv4.no_such_setting".to_owned(), "1".to_owned());
-        assert!(matches!(host.net.connect(&wrong), Err(Error::Sysctl { .. })));
+        assert!(matches!(host.net.connect(&wrong, &[]), Err(Error::Sysctl { .. })));
         assert!(inside(&before.namespace, "ip", &["-br", "addr"]).contains("127.0.0.1/8"));
         host.net.disconnect(&id(4)).unwrap();
         // A connect that was killed before its first record leaves a namespace.
-        host.net.connect(&SandboxIntent::new(id(3), "killed")).unwrap();
+        host.net.connect(&SandboxIntent::new(id(3), "killed"), &[]).unwrap();
         std::fs::remove_file(host.net.paths().run_root.join(format!("net/sandboxes/{}.json", id(3)))).unwrap();
         host.net.disconnect(&id(3)).unwrap();
         assert_eq!(host.namespaces(), Vec::<String>::new());
@@ -483,7 +483,7 @@ fn default_bridge_avoids_subnet_used_by_host() {
     on_a_host(|| {
         let host = Machine::new();
         let _outside = Outside::new(&host, "172.17.5.1/24", "172.17.5.9/24");
-        let first = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+        let first = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
         assert_eq!(first.endpoints[0].address.to_string(), "172.18.0.2/16");
     });
 }
@@ -598,7 +598,7 @@ fn diagnose_reports_foreign_chains_that_block_forwarding() {
         run("nft", &[&format!("add table ip filter; add chain ip filter FORWARD {hook}")]);
         run("nft", &["add rule ip filter FORWARD counter reject with icmp type host-prohibited"]);
         assert!(problems()[0].contains("ends with a rule that lets nothing through"), "{:?}", problems());
-        host.net.connect(&container(&host, 2, "bridge")).unwrap();
+        host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
         assert_eq!(tcp_request_in(&outside.path, Ipv4Addr::new(192, 0, 2, 1), 8080).unwrap(), "web 192.0.2.9");
     });
 }
@@ -614,10 +614,10 @@ fn connecting_a_container_repairs_externally_deleted_nftables_rules_and_interfac
         inside(&web.namespace, "ip", &["link", "del", "eth0"]);
         run("ip", &["link", "del", "skep0"]);
         assert!(tcp_request(Ipv4Addr::LOCALHOST, 8080).is_err());
-        host.net.connect(&container(&host, 2, "bridge")).unwrap();
+        host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap();
         assert!(tcp_request_with_retries(None, Ipv4Addr::LOCALHOST, 8080).starts_with("web "));
         run("ip", &["link", "del", "skep0"]);
-        host.net.connect(&container(&host, 3, "bridge")).unwrap();
+        host.net.connect(&container(&host, 3, "bridge"), &[]).unwrap();
         assert!(tcp_request_with_retries(None, Ipv4Addr::LOCALHOST, 8080).starts_with("web "));
     });
 }
@@ -629,7 +629,7 @@ fn container_mtu_follows_smaller_default_route_mtu() {
         let _outside = Outside::new(&host, "192.0.2.1/24", "192.0.2.9/24");
         run("ip", &["link", "set", "up0", "mtu", "1400"]);
         run("ip", &["route", "add", "default", "via", "192.0.2.9"]);
-        let narrow = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+        let narrow = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
         assert_eq!(narrow.endpoints[0].mtu, 1400);
         for link in [run("ip", &["link", "show", "skep0"]), inside(&narrow.namespace, "ip", &["link", "show", "eth0"])]
         {
@@ -637,8 +637,8 @@ fn container_mtu_follows_smaller_default_route_mtu() {
         }
         // As in Docker, the MTU is at most 1500 unless a larger one is requested.
         run("ip", &["link", "set", "up0", "mtu", "9000"]);
-        assert_eq!(host.net.connect(&container(&host, 2, "bridge")).unwrap().endpoints[0].mtu, 1500);
-        assert_eq!(host.net.connect(&container(&host, 1, "bridge")).unwrap(), narrow);
+        assert_eq!(host.net.connect(&container(&host, 2, "bridge"), &[]).unwrap().endpoints[0].mtu, 1500);
+        assert_eq!(host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap(), narrow);
         assert!(run("ip", &["link", "show", "skep0"]).contains("mtu 1400"));
     });
 }
@@ -687,7 +687,7 @@ fn host_forwards_only_container_traffic() {
             inside(path, "ip", &arguments.split(' ').collect::<Vec<_>>());
         }
         let _server = Server::start(&other, 80, "other");
-        let web = host.net.connect(&container(&host, 1, "bridge")).unwrap();
+        let web = host.net.connect(&container(&host, 1, "bridge"), &[]).unwrap();
         let other_address = Ipv4Addr::new(198, 51, 100, 9);
         assert_eq!(tcp_request_with_retries(Some(&web.namespace), other_address, 80), "other 198.51.100.1");
         assert!(tcp_request_in(&outside.path, other_address, 80).is_err());

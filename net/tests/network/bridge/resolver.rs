@@ -19,10 +19,10 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// The namespace of a container whose DNS queries are redirected.
 fn redirected(host: &Machine) -> PathBuf {
-    host.net.connect(&container(host, 1, "bridge")).unwrap();
+    host.net.connect(&container(host, 1, "bridge"), &[]).unwrap();
     host.net.redirect_dns(&id(1), PORTS).unwrap();
     // Reconnecting without DNS ports keeps the redirect.
-    let sandbox = host.net.connect(&container(host, 1, "bridge")).unwrap();
+    let sandbox = host.net.connect(&container(host, 1, "bridge"), &[]).unwrap();
     assert_eq!(sandbox.dns, Some(PORTS));
     sandbox.namespace
 }

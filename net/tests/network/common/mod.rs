@@ -114,7 +114,7 @@ pub(crate) fn published(host_ip: Option<Ipv4Addr>, host_port: Option<u16>, conta
 pub(crate) fn connect_web(host: &Machine, network: &str, host_ip: Option<Ipv4Addr>) -> Sandbox {
     let mut web = container(host, 1, network);
     web.ports.push(published(host_ip, Some(8080), 80));
-    host.net.connect(&web).unwrap()
+    host.net.connect(&web, &[]).unwrap()
 }
 
 /// A TCP server that responds to each connection with its name and the peer's address, until it is dropped. Its socket keeps its namespace

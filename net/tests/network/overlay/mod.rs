@@ -215,7 +215,7 @@ fn sandbox(number: u32, name: &str, attachments: &[(&str, Ipv4Addr)]) -> Sandbox
 
 fn connect(node: &Node, number: u32, attachments: &[(&str, Ipv4Addr)]) -> Sandbox {
     let desired = sandbox(number, &format!("c{number}"), attachments);
-    node.run(|net| net.connect(&desired)).unwrap()
+    node.run(|net| net.connect(&desired, &[])).unwrap()
 }
 
 fn connect_task(nodes: &[Node; 2], task: Task) -> Sandbox {
@@ -551,7 +551,7 @@ fn existing_udp_flow_reaches_newly_published_mesh_port() {
         };
         let mut desired = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
         desired.endpoints[0].published = vec![port.clone()];
-        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
+        let sandbox = nodes[0].run(|net| net.connect(&desired, &[])).unwrap();
         for node in &nodes {
             let mut desired = intent(&nodes, node, &[task]);
             desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);
@@ -591,7 +591,7 @@ fn host_mode_ports_are_forwarded_over_the_gateway_bridge() {
             container_port: 80,
             protocol: PortProtocol::Tcp,
         });
-        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
+        let sandbox = nodes[0].run(|net| net.connect(&desired, &[])).unwrap();
         let _server = Server::start(&sandbox.namespace, 80, "hostp");
         assert_eq!(tcp_request_with_retries(None, nodes[0].address, 8090), "hostp 192.0.2.1");
         // Containers cannot publish ports that the mesh uses.
@@ -599,7 +599,7 @@ fn host_mode_ports_are_forwarded_over_the_gateway_bridge() {
         second.id = id(6);
         second.endpoints[0].address = Some(app(31));
         second.ports[0].host_port = Some(8080);
-        let failure = nodes[0].run(|net| net.connect(&second)).unwrap_err().to_string();
+        let failure = nodes[0].run(|net| net.connect(&second, &[])).unwrap_err().to_string();
         assert_eq!(
             failure,
             "Bind for 0.0.0.0:8080 failed: port is already allocated (by service web): publish another one"
@@ -629,7 +629,7 @@ fn overlay_setup_failures_are_reported_with_a_reason() {
         assert!(matches!(failure.error, Error::InvalidIntent { .. }));
         node.run(Net::teardown_node).unwrap();
         let desired = sandbox(1, "early", &[(APP, app(30))]);
-        assert!(matches!(node.run(|net| net.connect(&desired)), Err(Error::OverlayNotHere { .. })));
+        assert!(matches!(node.run(|net| net.connect(&desired, &[])), Err(Error::OverlayNotHere { .. })));
         // Another process has bound the VXLAN port.
         let squatter = in_namespace(&node.path, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 4789)).unwrap()).unwrap();
         let conflicting = intent(&nodes, node, &[]);

@@ -35,7 +35,7 @@ fn sctp_is_forwarded_through_the_routing_mesh() {
         let port = PublishedPort { host_ip: None, published: 9999, target: 99, protocol, masquerade: false };
         let mut desired = sandbox(task.number, "web", &[(INGRESS, ingress(task.ingress))]);
         desired.endpoints[0].published = vec![port.clone()];
-        let sandbox = nodes[0].run(|net| net.connect(&desired)).unwrap();
+        let sandbox = nodes[0].run(|net| net.connect(&desired, &[])).unwrap();
         for node in &nodes {
             let mut desired = intent(&nodes, node, &[task]);
             desired.services.change(|it| it.network == network(INGRESS), |it| it.ports = vec![port.clone()]);

@@ -25,7 +25,6 @@ pub enum Kind {
 
 /// The metadata of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Entry {
     /// The entry's path in the archive, not validated.
     pub path: Vec<u8>,

@@ -10,7 +10,7 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
 use super::super::error::{KernelError, Result};
-use super::super::start_time;
+use super::super::start_ticks;
 use super::super::status::{self, Message, Report, Step, read_messages, send_message};
 use super::super::sys::{self, Fork};
 use super::Bundle;
@@ -94,7 +94,7 @@ pub(crate) fn launch_container(bundle: &Bundle, barrier: StartBarrier, inputs: L
     drop((child_end, host_handles, barrier, streams));
     let mut setup_report = Report::default();
     let setup_result = supervise_setup(bundle, child_pid, &channel, &mut setup_report);
-    let init_identity = setup_report.pid.and_then(|pid| Some((pid, start_time(pid)?)));
+    let init_identity = setup_report.pid.and_then(|pid| Some((pid, start_ticks(pid)?)));
     match (setup_result, init_identity) {
         (Ok(()), Some((pid, start_time))) => {
             waitpid(Pid::from_raw(child_pid), None).map_err(|error| syscall_error("waitpid")(error.into()))?;

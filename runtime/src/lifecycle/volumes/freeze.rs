@@ -42,18 +42,11 @@ impl FrozenVolume {
 }
 
 impl Runtime {
-    /// Freezes the writers of a volume. `None` if one is starting or exiting, or another freeze is in progress: try again shortly.
+    /// Freezes the writers of volumes. `None` if one is starting or exiting, or another freeze is in progress: try again shortly. The
+    /// writers are thawed after `limit`, whatever the caller does.
     ///
     /// # Errors
-    /// [`Error::NoSuchVolume`] if the volume does not exist. Also fails if a container cannot be frozen.
-    pub fn freeze_volume(&self, name: &str) -> Result<Option<FrozenVolume>> {
-        self.freeze_volumes(&[name], Duration::MAX)
-    }
-
-    /// As [`Runtime::freeze_volume`], for several volumes at once. The writers are thawed after `limit`, whatever the caller does.
-    ///
-    /// # Errors
-    /// As [`Runtime::freeze_volume`].
+    /// [`Error::NoSuchVolume`] if a volume does not exist. Also fails if a container cannot be frozen.
     pub fn freeze_volumes(&self, names: &[&str], limit: Duration) -> Result<Option<FrozenVolume>> {
         let (volumes, names) = (self.volumes(), BTreeSet::from_iter(names));
         // Repair before blocking starts on the volumes, because a repair may itself start a container.

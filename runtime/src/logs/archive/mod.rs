@@ -40,7 +40,6 @@ const ID_PREFIX_MIN: usize = 12;
 
 /// The task that wrote a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogOwner {
     /// The task's ID.
     pub task_id: String,
@@ -87,7 +86,6 @@ pub(super) struct Manifest {
 
 /// How much a node's archive keeps. If either limit is 0, it keeps nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LogArchiveLimits {
     /// How long a log is kept after its container was removed, in seconds of the node's uptime.
     pub max_age_seconds: u64,
@@ -103,7 +101,6 @@ impl Default for LogArchiveLimits {
 
 /// The archived logs of one service on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ArchivedService {
     /// The service's oldest task in the log archive.
     pub oldest: LogOwner,

@@ -29,7 +29,6 @@ use crate::runtime::Runtime;
 
 /// The criteria that a log line must meet in a search.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct LogFilter {
     /// Include only log lines that match this pattern.
     pub pattern: Option<Arc<LogPattern>>,
@@ -53,7 +52,6 @@ impl LogFilter {
 
 /// The parameters of a search of task logs.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct LogQuery {
     /// The criteria that a log line must meet.
     pub filter: LogFilter,

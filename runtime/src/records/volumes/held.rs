@@ -17,7 +17,7 @@ impl Volumes {
     /// Atomically creates an empty volume that is held, unless the volume exists. `is_anonymous` means that its name was generated.
     ///
     /// # Errors
-    /// As [`Self::create_copy`].
+    /// The name is invalid, the volume's path holds files that belong to no volume, or a file cannot be written.
     pub fn create_held(&self, name: &str, labels: &BTreeMap<String, String>, is_anonymous: bool) -> Result<Volume> {
         self.create_filled(name, |directory| {
             Self::create_data_directory(directory)?;

@@ -22,7 +22,6 @@ const HOST_ID: &str = ".host-id";
 
 /// What is stored about the identity of a volume's data.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct StoredIdentity<T> {
     /// The data ID that was assigned when the volume was created.
     pub first_id: String,

@@ -128,7 +128,7 @@ fn volume_lock_waits_for_starting_task_then_blocks_starts() {
     node.while_starting(&task, || {
         assert!(matches!(node.operation.lock("data"), Err(Error::VolumeBusy { .. })));
         assert!(matches!(node.volumes.exclude_writers("data"), Err(Error::VolumeBusy { .. })));
-        assert!(node.volumes.runtime.freeze_volume("data").unwrap().is_none());
+        assert!(node.volumes.runtime.freeze_volumes(&["data"], std::time::Duration::MAX).unwrap().is_none());
     });
     node.operation.lock("data").unwrap();
     node.operation.lock("data").unwrap();

@@ -10,7 +10,6 @@ use crate::records::state::{ContainerState, ProcessId};
 
 /// A container that mounts a volume.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct VolumeUser {
     /// The container's configuration.
     pub record: ContainerRecord,

@@ -102,7 +102,7 @@ fn start_process(roots: &Roots, id: &str, socket: &mut UnixStream) -> Result<Opt
     let command = exec_request.options.args.join(" ");
     events.emit(&format!("exec_create: {command}"), &[]);
     events.emit(&format!("exec_start: {command}"), &[]);
-    let start_time = kernel::start_time(child.pid).unwrap_or(0);
+    let start_time = kernel::start_ticks(child.pid).unwrap_or(0);
     let started_message = ExecStarted { process: ProcessId { pid: child.pid, start_time }, warnings: child.warnings };
     // The process keeps running even if the client has already disconnected.
     control::send_json_frame(socket, kind::EXEC_STARTED, &started_message).ok();

@@ -17,7 +17,6 @@ const PROBLEMS_MAX: usize = 100;
 /// Options for a backup repository check. Regardless of the options, a check reads the key files, snapshots, index and directory trees, and
 /// verifies the size of each pack file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CheckOptions {
     /// Downloads and verifies all data.
     pub reads_data: bool,
@@ -28,7 +27,6 @@ pub struct CheckOptions {
 
 /// The result of checking a backup repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CheckReport {
     /// The problems found before any repair; empty if the repository is intact. A long list is truncated.
     pub problems: Vec<String>,

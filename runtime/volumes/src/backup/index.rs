@@ -30,7 +30,7 @@ pub(super) struct IndexEntry {
     id: Id,
     #[serde(deserialize_with = "null_as_empty")]
     pub(super) blobs: Vec<Blob>,
-    /// The timestamp of this index entry, written only because `prune` in skep 0.2.0 needs it. This version never reads it, since the clock
+    /// The timestamp of this index entry, which the format requires for a pack that is to be deleted. skep never reads it, since the clock
     /// of the host that wrote it may be wrong.
     #[serde(skip_deserializing)]
     time: String,
@@ -206,7 +206,7 @@ impl<'a> Index<'a> {
             match changes.get(&pack_index).copied().or(current_state) {
                 Some(State::Live) => live_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
                 Some(State::Marked) => marked_entries.push(IndexEntry::new(pack.id, pack.blobs.clone(), now)),
-                // Write the index entry of a damaged (retired) pack file with an empty blob list, so that backups by skep 0.2.0 do not
+                // Write the index entry of a damaged (retired) pack file with an empty blob list, so that programs which do not know that state do not
                 // deduplicate against its data.
                 Some(State::Retired) => {
                     marked_entries.push(IndexEntry { retired: true, ..IndexEntry::new(pack.id, Vec::new(), now) });

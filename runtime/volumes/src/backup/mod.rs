@@ -20,7 +20,7 @@ mod index;
 mod keys;
 mod locks;
 mod node;
-mod order;
+pub(crate) mod order;
 mod pack;
 mod packer;
 mod prune;
@@ -73,18 +73,8 @@ pub struct Snapshot {
     pub bytes: u64,
 }
 
-impl Snapshot {
-    /// Detects a wrong clock. If snapshots of the same path were saved before this one but have later timestamps, returns the latest of
-    /// those timestamps.
-    #[must_use]
-    pub fn contradicting_time(&self) -> Option<jiff::Timestamp> {
-        self.tags.iter().filter_map(|tag| order::parse_after_tag(tag)).max()
-    }
-}
-
 /// The snapshots of a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Listing {
     /// The readable snapshots, as [`Repository::snapshots`] returns them.
     pub snapshots: Vec<Snapshot>,

@@ -26,7 +26,7 @@ pub(super) fn after_tag(existing: &SnapshotFile) -> String {
     format!("{AFTER_PREFIX}{}", existing.time.timestamp())
 }
 
-pub(super) fn parse_after_tag(tag: &str) -> Option<Timestamp> {
+pub(crate) fn parse_after_tag(tag: &str) -> Option<Timestamp> {
     tag.strip_prefix(AFTER_PREFIX)?.parse().ok()
 }
 

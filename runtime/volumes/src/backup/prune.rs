@@ -2,7 +2,7 @@
 //!
 //! A pack file is deleted only if two conditions hold. It was already marked for deletion when the snapshots were listed, and every blob in
 //! it that a snapshot needs has just been verified in an unmarked pack. The delay between marking and deletion protects running restores,
-//! concurrent prunes and backups by skep 0.2.0. The delay is measured only by the storage backend's clock.
+//! concurrent prunes and backups that write no lock. The delay is measured only by the storage backend's clock.
 
 use std::collections::BTreeSet;
 

@@ -11,7 +11,7 @@ use super::survey::{Inspector, Survey};
 use crate::Progress;
 use crate::error::Result;
 
-/// Damaged index, snapshot and key files are moved here, because restic and release 0.2.0 fail on them.
+/// Damaged index, snapshot and key files are moved here, because restic fails on them.
 const DAMAGED_DIRECTORY: &str = "damaged";
 
 pub(super) fn repair_suspects(backend: &Backend, progress: &Progress) -> Result<()> {

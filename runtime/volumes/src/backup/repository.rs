@@ -171,7 +171,7 @@ impl Repository {
     ///
     /// # Errors
     /// The same errors as [`Self::forget`].
-    pub fn forget_except(&self, tags: &[String], retention: &Retention, protected_id: &str) -> Result<u64> {
+    pub(crate) fn forget_except(&self, tags: &[String], retention: &Retention, protected_id: &str) -> Result<u64> {
         if *retention == Retention::default() {
             return Ok(0);
         }

@@ -1,11 +1,11 @@
 //! Incremental copies on one host, with reflinks where the file system has them.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::{self, Mode, OFlags};
+use rustix::fs::{self};
 use rustix::io::Errno;
 
 use super::fingerprints::{self, Fingerprints};
@@ -13,7 +13,7 @@ use super::patch::{Buffers, Patch};
 use super::state::{Record, State, UPDATED};
 use crate::error::{Context, Result};
 use crate::tree::attributes::Attributes;
-use crate::tree::content::{PAGE_BYTES, set_size};
+use crate::tree::content::set_size;
 use crate::tree::inode::{Inode, create_root};
 use crate::tree::mirror::Mirror;
 use crate::tree::stamp::Stamper;
@@ -24,17 +24,6 @@ use crate::{Pass, Progress};
 /// several threads in the final pass.
 const LARGE_FILE_BYTES: u64 = 4 << 20;
 const THREADS_MAX: usize = 8;
-
-/// Whether files in the directory `source` can be reflinked into the directory `target`. Changes neither.
-#[must_use]
-pub fn supports_reflinks(source: &Path, target: &Path) -> bool {
-    let create_temp_file =
-        |directory| fs::open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR).map(File::from);
-    let (Ok(mut source_file), Ok(target_file)) = (create_temp_file(source), create_temp_file(target)) else {
-        return false;
-    };
-    source_file.write_all(&[1; PAGE_BYTES]).is_ok() && fs::ioctl_ficlone(&target_file, &source_file).is_ok()
-}
 
 /// Makes `target` a copy of `source`. It does not flush the copy.
 ///

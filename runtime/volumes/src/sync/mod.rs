@@ -8,6 +8,6 @@ mod receive;
 mod send;
 mod state;
 
-pub use clone::{clone_tree, supports_reflinks};
+pub use clone::clone_tree;
 pub use receive::receive_tree;
 pub use send::send_tree;

@@ -75,8 +75,8 @@ fn architecture_map_shows_every_crate_above_its_dependencies() {
     assert_eq!(lower.len(), members().iter().filter(|member| !member.starts_with("tests")).count());
 }
 
-/// `BuildKit::build`, `BuildRelay::server` and `ImageLoader` were released with the engine's error type.
-/// `BuildTarget::Directory` needs the extractor of `cp`, and no released parameter can pass it in.
+/// `BuildKit::build`, `BuildRelay::server` and `ImageLoader` have the engine's error type.
+/// `BuildTarget::Directory` needs the extractor of `cp`.
 #[test]
 fn buildkit_crate_imports_only_allowlisted_items_from_base_and_runtime_crates() {
     let allowed = ["skep_base::blocking::run_blocking", "skep_base::error", "skep_runtime::unpack_to_host_path"];
@@ -153,7 +153,7 @@ const LAYERS: [(&str, &str); 4] = [
     ("net", "model+error files kernel host state dns ports plan reconcile node+net"),
     (
         "runtime",
-        "error_chain kernel error files shim_log cdi records watch follow events logs+launch rootless docker_paths streams copy \
+        "error_chain kernel error files shim_log cdi records migrate previous_release shim_releases watch follow events logs+launch rootless docker_paths streams copy \
          lifecycle shim oci runtime reexec",
     ),
     ("cli/worker", "agent_lock installation ports convert images volume_data proxy executor"),
@@ -179,8 +179,7 @@ fn modules_import_only_from_lower_layers() {
                 continue;
             }
             let module_layer = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
-            // A `pub use` keeps an item at its released path.
-            let imports = code(path).replace("pub use crate::", "");
+            let imports = code(path);
             let code = HANDLES.iter().fold(imports, |code, handle| code.replace(handle, ""));
             for rest in code.split("crate::").skip(1) {
                 let imported = match rest.strip_prefix('{') {

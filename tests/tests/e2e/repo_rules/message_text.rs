@@ -6,15 +6,12 @@ use regex::Regex;
 
 use super::PRODUCT;
 
-/// Wording that a release has made part of a format or of a public type, which has no field for it. Add nothing here.
+/// Wording that a release has made part of a format. Add nothing here.
 const RELEASED_FORMATS: &[(&str, usize)] = &[
-    ("cli/client/src/ssh.rs", 1),
     ("cli/docker-types/src/node.rs", 2),
-    ("cli/engine/src/maintenance/fan_out.rs", 1),
     ("cli/engine/src/swarm/quorum.rs", 1),
     ("cluster/src/agent/step.rs", 3),
-    ("cluster/src/model/views.rs", 21),
-    ("cluster/src/releases/probe.rs", 1),
+    ("cluster/src/migrate/views.rs", 19),
     ("image/src/registry/transport.rs", 2),
 ];
 

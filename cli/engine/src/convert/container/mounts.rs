@@ -227,11 +227,11 @@ fn join_tmpfs_options(options: &[Vec<String>]) -> Result<String> {
 ///
 /// # Errors
 /// Returns Docker's error message if `text` is not a valid bind specification.
-pub fn parse_bind(text: &str) -> Result<MountSpec, String> {
+pub(crate) fn parse_bind(text: &str) -> Result<MountSpec, String> {
     parse_bind_with(text, str::to_owned)
 }
 
-/// Like [`parse_bind`], but `resolve_host_path` makes a client's relative host path absolute.
+/// Like `parse_bind`, but `resolve_host_path` makes a client's relative host path absolute.
 ///
 /// # Errors
 /// Returns Docker's error message if `text` is not a valid bind specification.

@@ -40,7 +40,7 @@ pub(crate) const PARALLELISM_DEFAULT: u64 = 1;
 fn parse_enum<T: EnumName>(input: Option<&str>, error_message: impl FnOnce(&str) -> String) -> Result<Option<T>> {
     match input {
         None | Some("") => Ok(None),
-        Some(name) => match T::of_word(name) {
+        Some(name) => match T::from_name(name) {
             Some(enum_variant) => Ok(Some(enum_variant)),
             None => Err(Error::bad_argument(error_message(name))),
         },

@@ -9,7 +9,7 @@ use skep_cluster::one_off::LABEL;
 use skep_common::names::random_id;
 use skep_worker::TemplateContext;
 
-use super::{OneOffOptions, VolumeAccess, require_support};
+use super::{OneOffOptions, VolumeAccess};
 use crate::error::{Error, Result};
 
 /// The service that a one-off job is derived from, and the related swarm state.
@@ -84,25 +84,19 @@ impl Source {
         Ok(read_only_targets)
     }
 
-    /// Keeps the task off nodes that are too old for one-off tasks. If it mounts the service's data, pins it to the node with that data.
+    /// If the task mounts the service's data, pins it to the node with that data.
     fn place_task(&self, task: &mut TaskSpec) -> Result<()> {
         let location = self.data_location().filter(|_| task.container.mounts.iter().any(is_persistent));
         let volume = task.data_mounts().next().map(|mount| mount.source.clone());
         match (location, volume) {
-            (Some((node, _)), _) => {
-                require_support(node)?;
-                task.placement.constraints.push(format!("node.id=={}", node.id));
-            }
+            (Some((node, _)), _) => task.placement.constraints.push(format!("node.id=={}", node.id)),
             (None, Some(volume)) => {
                 return Err(Error::conflict(format!(
                     "no node is known to have volume {volume} of service {}: start the service first, or use --volumes none",
                     self.name()
                 )));
             }
-            (None, None) => {
-                let unsupported_nodes = self.nodes.iter().filter(|node| require_support(node).is_err());
-                task.placement.constraints.extend(unsupported_nodes.map(|node| format!("node.id!={}", node.id)));
-            }
+            (None, None) => {}
         }
         let expansion_context = self.template_context(location);
         for mount in task.container.mounts.iter_mut().filter(|mount| is_persistent(mount)) {
@@ -126,7 +120,7 @@ impl Source {
         let has_run = |task: &&Task| {
             task.status.running_at_ns != 0 || matches!(task.state(), TaskState::Complete | TaskState::Failed)
         };
-        let last_task = self.tasks.iter().filter(has_run).max_by_key(|task| task.made_at_version);
+        let last_task = self.tasks.iter().filter(has_run).max_by_key(|task| task.created_at_version);
         let (slot, data_node_id) =
             running_location.or(volume_locations.min()).or(last_task.map(|task| (task.slot, task.node_id.as_str())))?;
         Some((self.nodes.iter().find(|node| node.id.as_str() == data_node_id)?, slot))
@@ -251,14 +245,6 @@ mod tests {
         assert!(derive(&source, VolumeAccess::ReadWrite).unwrap_err().contains("second writer"));
         source.tasks.clear();
         assert!(derive(&source, VolumeAccess::ReadOnly).unwrap_err().contains("--volumes none"));
-    }
-
-    #[test]
-    fn one_off_task_avoids_nodes_with_old_versions() {
-        let mut source = source();
-        source.tasks[0].node_id = "old".into();
-        assert!(derive(&source, VolumeAccess::ReadOnly).unwrap_err().contains("too old"));
-        assert_eq!(derive(&source, VolumeAccess::None).unwrap().placement.constraints, ["node.id!=old"]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ impl Swarm {
     /// connects to the route ports of converged services, whose tasks have that long to open them.
     ///
     /// # Errors
-    /// [`ErrorKind::NotSupported`] if the managers run skep 0.2.0, or [`ErrorKind::Unavailable`] if the leader cannot be reached.
+    /// [`crate::ErrorKind::Unavailable`] if the leader cannot be reached.
     pub async fn check_services(&self, ids: &[String], route_grace: Option<Duration>) -> Result<Vec<ServiceCheck>> {
         let request = CheckServicesRequest {
             service_ids: ids.to_vec(),
@@ -34,12 +34,9 @@ impl Swarm {
         Ok(request_across_elections(|| self.client().check_services(request.clone())).await?.checks)
     }
 
-    /// Asks the leader whether one service has converged. `None` if the managers' version is too old to answer.
-    pub(crate) async fn try_check_service(&self, id: &str) -> Result<Option<ServiceCheck>> {
-        match self.check_services(&[id.to_owned()], None).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => Ok(None),
-            checks => Ok(checks?.pop()),
-        }
+    /// Asks the leader whether one service has converged.
+    pub(crate) async fn check_service(&self, id: &str) -> Result<Option<ServiceCheck>> {
+        Ok(self.check_services(&[id.to_owned()], None).await?.pop())
     }
 
     /// Returns the last progress events that [`Swarm::follow_service`] would emit for each service in `ids`, without waiting. The caller

@@ -17,7 +17,6 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// The options of [`Swarm::renew_route_keys`].
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct RenewKeys {
     /// The hosts to renew. Empty means all hosts, including those of removed routes. Hosts that share a key are renewed together.
     pub hosts: Vec<String>,
@@ -29,7 +28,6 @@ pub struct RenewKeys {
 
 /// The result of a renewal step for a host's key or for the ACME account.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum KeyOutcome {
     /// The ACME server has revoked the old certificate.
     Revoked,

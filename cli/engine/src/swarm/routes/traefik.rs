@@ -8,7 +8,6 @@ use skep_routes::{Context, Resolved, TraefikConfig};
 use skep_traefik::Mount;
 pub use skep_traefik::{Configuration, Entry, FILE_BYTES_MAX, Report, Service, Sources};
 
-use crate::ErrorKind;
 use crate::blobs::BlobKind;
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
@@ -46,15 +45,12 @@ pub enum ImportMode {
 }
 
 impl Swarm {
-    /// Fetches the state that the routes depend on. If the leader runs an earlier release, the imported configuration is empty.
+    /// Fetches the state that the routes depend on.
     ///
     /// # Errors
     /// The leader is unreachable.
     pub async fn route_context(&self) -> Result<RouteContext> {
-        let stored_context = match self.client().get_route_context(GetRouteContextRequest {}).await {
-            Err(error) if error.kind() == ErrorKind::NotSupported => api::RouteContext::default(),
-            fetch_result => fetch_result?,
-        };
+        let stored_context = self.client().get_route_context(GetRouteContextRequest {}).await?;
         let api::TraefikConfig { static_options, dynamic_options } = stored_context.config.unwrap_or_default();
         let context = Context {
             traefik: Some(Arc::new(TraefikConfig::parse(&static_options, &dynamic_options))),
@@ -115,7 +111,7 @@ impl Swarm {
     /// for each route that would become more widely accessible or stop being served.
     ///
     /// # Errors
-    /// The configuration is too large, another import has finished since `observed_context` was read, or a manager is too old.
+    /// The configuration is too large, or another import has finished since `observed_context` was read.
     pub async fn import_traefik(
         &self,
         observed_context: &RouteContext,

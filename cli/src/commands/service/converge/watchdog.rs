@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow};
 use skep_common::duration::{self, nanoseconds};
-use skep_engine::ErrorKind;
 use skep_engine::services::progress::{ServiceCheck, ServiceOutcome, StallTimer};
 use skep_engine::stacks::{ReleaseFailure, ReleaseFailureKind};
 use skep_engine::swarm::Swarm;
@@ -27,8 +26,6 @@ pub(super) struct Watchdog<'a> {
     timer: StallTimer,
     /// The failure details from the latest service check.
     detail: ReleaseFailure,
-    /// Whether the managers support service convergence checks. It becomes false once they turn out to be too old.
-    is_supported: bool,
 }
 
 impl<'a> Watchdog<'a> {
@@ -36,15 +33,7 @@ impl<'a> Watchdog<'a> {
         let cause = "it has not converged: see `skep service ps`".to_owned();
         let failure_detail = ReleaseFailure { service: service_id.to_owned(), cause, ..ReleaseFailure::default() };
         let (started_at, stall_timer) = (Instant::now(), StallTimer::default());
-        Self {
-            swarm,
-            service_id,
-            options,
-            started: started_at,
-            timer: stall_timer,
-            detail: failure_detail,
-            is_supported: true,
-        }
+        Self { swarm, service_id, options, started: started_at, timer: stall_timer, detail: failure_detail }
     }
 
     /// Returns only when the service has failed, or has been stalled for too long. `show_cause` gets the cause of a stall.
@@ -60,7 +49,8 @@ impl<'a> Watchdog<'a> {
     /// Waits until the leader agrees that the service has converged, and its routes accept connections.
     pub(super) async fn confirm(&mut self, show_cause: impl Fn(&str)) -> Result<()> {
         let route_grace = self.options.progress_timeout.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
-        while let Some(outcome) = self.check(Some(route_grace), &show_cause).await? {
+        loop {
+            let outcome = self.check(Some(route_grace), &show_cause).await?;
             let can_end = self.options.requires_outcome() || self.detail.kind() == ReleaseFailureKind::RouteRefused;
             match outcome {
                 ServiceOutcome::Canary => break,
@@ -77,15 +67,11 @@ impl<'a> Watchdog<'a> {
         Ok(())
     }
 
-    /// Checks the service once. Returns `None` if the managers cannot perform the check.
-    async fn check(
-        &mut self,
-        route_grace: Option<Duration>,
-        show_cause: impl Fn(&str),
-    ) -> Result<Option<ServiceOutcome>> {
-        let Some(service_check) = self.request_check(route_grace).await? else { return Ok(None) };
+    /// Checks the service once.
+    async fn check(&mut self, route_grace: Option<Duration>, show_cause: impl Fn(&str)) -> Result<ServiceOutcome> {
+        let service_check = self.request_check(route_grace).await?;
         if self.options.tolerates_refusal && self.detail.kind() == ReleaseFailureKind::RouteRefused {
-            return Ok(Some(ServiceOutcome::Converged));
+            return Ok(ServiceOutcome::Converged);
         }
         let stalled_ns = self.timer.observe(&service_check, nanoseconds(self.started.elapsed()));
         let limit_ns = self.options.progress_timeout_ns();
@@ -97,36 +83,20 @@ impl<'a> Watchdog<'a> {
             ServiceOutcome::Stalled => show_cause(&self.detail.cause),
             _ => {}
         }
-        Ok(Some(service_check.outcome()))
+        Ok(service_check.outcome())
     }
 
-    async fn request_check(&mut self, route_grace: Option<Duration>) -> Result<Option<ServiceCheck>> {
-        if !self.is_supported {
-            return Ok(None);
-        }
-        let service_check = match self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await {
-            Ok(mut service_checks) => {
-                service_checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?
-            }
-            Err(error) if error.kind() == ErrorKind::NotSupported => {
-                self.is_supported = false;
-                if self.options.progress_timeout.is_some() {
-                    eprintln!(
-                        "WARNING: the managers are too old to detect stalls or check routes; only --timeout applies"
-                    );
-                }
-                return Ok(None);
-            }
-            Err(error) => return Err(error.into()),
-        };
+    async fn request_check(&mut self, route_grace: Option<Duration>) -> Result<ServiceCheck> {
+        let mut service_checks = self.swarm.check_services(&[self.service_id.to_owned()], route_grace).await?;
+        let service_check = service_checks.pop().ok_or_else(|| anyhow!("the manager sent no state for the service"))?;
         self.detail = service_check.detail.clone().unwrap_or_default();
-        Ok(Some(service_check))
+        Ok(service_check)
     }
 
     /// Replaces an error of the progress stream by one with the service's name and log, if the leader sees a failure too.
     pub(super) async fn explain(&mut self, error: Error) -> Error {
         match timeout(LAST_CHECK_TIMEOUT, self.request_check(None)).await {
-            Ok(Ok(Some(service_check))) if service_check.outcome() == ServiceOutcome::Failed => self.error("").await,
+            Ok(Ok(service_check)) if service_check.outcome() == ServiceOutcome::Failed => self.error("").await,
             _ => error,
         }
     }

@@ -1,14 +1,11 @@
 //! Compares this node's volumes with what the swarm expects, before a task starts and for the leader's probes.
 
-use std::collections::BTreeMap;
 use std::fs;
 
 use jiff::Timestamp;
 use skep_base::error::{Error, Result, chain_of};
 use skep_base::host::hostname;
-use skep_cluster::api::{
-    DataFinding, DataIdentity, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult,
-};
+use skep_cluster::api::{DataFinding, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult};
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{Task, TaskCause};
@@ -16,48 +13,21 @@ use skep_runtime::config::{ContainerConfig, MountType};
 use skep_runtime::{Runtime, Volume};
 
 use crate::volume_data::identity;
-use crate::volume_data::marks::{self, Mark};
+use crate::volume_data::marks::Mark;
 
 /// The exit code of a container whose exit was noticed only after a reboot.
 const EXIT_CODE_LOST: i32 = 255;
 
 /// Runs the PROBE step, which examines this node's volumes for the leader. A volume that cannot be examined is left out of the result.
 pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeStepResult> {
-    let mut result = VolumeStepResult::default();
-    let Some(probe_request) = &volume_step.probe else {
-        // A leader of 0.2.0 asks only which volumes exist.
-        for name in volume_step.operation.iter().flat_map(|operation| &operation.volumes) {
-            result.volumes.extend(find_volume(runtime, name)?.map(|volume| volume.name));
-        }
-        return Ok(result);
-    };
     let mut probe_findings = DataProbeResult::default();
-    for (name, request) in &probe_request.volumes {
+    for (name, request) in volume_step.probe.iter().flat_map(|probe| &probe.volumes) {
         match probe_volume(runtime, name, request) {
             Ok(volume_status) => _ = probe_findings.volumes.insert(name.clone(), volume_status),
             Err(error) => tracing::warn!(volume = name, error = chain_of(&error), "cannot examine the volume"),
         }
     }
-    match probe_request.survey.as_ref().map(|_| survey_volumes(runtime)).transpose() {
-        Ok(protected_volumes) => probe_findings.protected = protected_volumes.unwrap_or_default(),
-        Err(error) => tracing::warn!(error = chain_of(&error), "cannot list the volumes"),
-    }
-    Ok(VolumeStepResult { probe: Some(probe_findings), ..result })
-}
-
-/// Answers a leader that keeps no inventory, under which a prune keeps all named volumes. Returns the data ID and generation of each volume
-/// that is protected from pruning for a service, skipping volumes where they cannot be read.
-fn survey_volumes(runtime: &Runtime) -> Result<BTreeMap<String, DataIdentity>> {
-    let mut protected_volumes = BTreeMap::new();
-    marks::remove_kept_volumes(runtime);
-    for volume in runtime.volumes().list()? {
-        if Mark::KeptFor.read(&volume).is_ok_and(|reason| !reason.is_empty())
-            && let Ok(Some(identity)) = identity::read(&runtime.volumes(), &volume.name)
-        {
-            protected_volumes.insert(volume.name, identity);
-        }
-    }
-    Ok(protected_volumes)
+    Ok(VolumeStepResult { probe: Some(probe_findings), ..VolumeStepResult::default() })
 }
 
 fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {

@@ -7,10 +7,10 @@ use std::sync::atomic::AtomicBool;
 use futures::TryStreamExt;
 use skep_base::error::{Error, Result, chain_of};
 use skep_cluster::api::{
-    self, BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OperationDetails, RestoreItem, SaveSnapshotRequest,
-    VolumePhase, VolumeStepResult,
+    self, BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OperationDetails, SaveSnapshotRequest, VolumePhase,
+    VolumeStepResult,
 };
-use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_cluster::catalog::{BackupRequest, Selection, Snapshot};
 use skep_cluster::client::Client;
 use skep_cluster::executor::ExecutorError;
 use skep_cluster::{backup, node};
@@ -32,9 +32,9 @@ use crate::volume_data::{identity, now_ns};
 pub(super) struct Step {
     pub(super) runtime: Runtime,
     pub(super) operation: api::VolumeOperation,
-    /// Additional parameters of the volume operation; empty while a manager runs skep 0.2.0.
+    /// Additional parameters of the volume operation.
     pub(super) details: OperationDetails,
-    /// Identifies the writer of a backup; absent if the leader runs skep 0.2.0.
+    /// Identifies the writer of a backup.
     pub(super) writer: Option<BackupWriter>,
     pub(super) is_read_only: bool,
     pub(super) policy: BackupPolicy,
@@ -136,62 +136,16 @@ impl Step {
             let mut repository = self.repository()?;
             let snapshot_listing = repository.list()?;
             for (name, destination) in pending_downloads {
-                let restore_item = match self.details.items.iter().find(|restore_item| restore_item.volume == *name) {
-                    Some(restore_item) => restore_item.clone(),
-                    None => self.choose_item(&mut repository, &snapshot_listing, &mut notes)?,
-                };
-                entries.insert(name, destination.download(&mut repository, &snapshot_listing.entries, &restore_item)?);
+                let restore_item = self.details.items.iter().find(|restore_item| restore_item.volume == *name);
+                let restore_item = restore_item.ok_or_else(|| {
+                    Error::conflict(format!("no snapshot was chosen for volume {name}: start the restore again"))
+                })?;
+                entries.insert(name, destination.download(&mut repository, &snapshot_listing.entries, restore_item)?);
             }
             notes.extend(snapshot_listing.note);
         }
         let entries = self.operation.volumes.iter().filter_map(|name| entries.remove(name)).collect();
         Ok(VolumeStepResult { note: notes.join("; "), ..to_entries_result(entries) })
-    }
-
-    /// Chooses the snapshot if the leader has not done so, which happens while a manager runs release 0.2.0.
-    fn choose_item(
-        &self,
-        repository: &mut RepositoryClient,
-        snapshot_listing: &Listing,
-        notes: &mut Vec<String>,
-    ) -> Result<RestoreItem> {
-        let api::VolumeOperation { snapshot: snapshot_selector, snapshot_volume, snapshot_host: host, series, .. } =
-            &self.operation;
-        let [name] = &self.operation.volumes[..] else {
-            return Err(Error::bad_argument("a restore of several volumes needs a snapshot for each"));
-        };
-        let volume = if snapshot_volume.is_empty() { name } else { snapshot_volume };
-        let mut entries = snapshot_listing.entries.clone();
-        // Filter the snapshots by the restore's `series` tag, which identifies the service replica. The local volume cannot identify the
-        // replica, because it may belong to a different one.
-        entries.retain(|snapshot_entry| {
-            series.is_empty()
-                || snapshot_entry.id == *snapshot_selector
-                || Snapshot::parse(snapshot_entry).series() == series
-        });
-        let (current_identity, backup_writer) =
-            (identity::read_unless_damaged(&self.runtime.volumes(), volume)?, self.writer());
-        let (current_identity, backup_writer) = (current_identity.as_ref(), Some(&backup_writer));
-        let query = RestoreQuery {
-            volume,
-            at: snapshot_selector,
-            host,
-            current: current_identity,
-            writer: backup_writer,
-            is_single_volume: true,
-            ..Default::default()
-        };
-        let mut selected_snapshots = repository.select(&Listing { entries, note: None }, &query)?;
-        notes.append(&mut selected_snapshots.notes);
-        if selected_snapshots.entries.iter().any(|snapshot_entry| Snapshot::parse(snapshot_entry).members().len() > 1) {
-            notes.push(format!("the volumes that were saved together with {volume} are not restored"));
-        }
-        Ok(RestoreItem {
-            volume: name.clone(),
-            snapshot: selected_snapshots.entries.pop(),
-            is_fork: name != volume,
-            replaces: None,
-        })
     }
 
     pub(super) fn open_repository(&self) -> Result<VolumeStepResult> {

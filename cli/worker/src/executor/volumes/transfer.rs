@@ -35,7 +35,7 @@ struct Header {
     options: BTreeMap<String, String>,
     /// Whether the source node has locked the volume, so that this transfer can be the final copy pass.
     is_locked: bool,
-    /// The identity of the volume's data; absent if the source node runs skep 0.2.0.
+    /// The identity of the volume's data.
     identity: Option<IdentityRecord>,
 }
 

@@ -5,14 +5,13 @@ use tonic::Request;
 
 use super::{Operator, Outcome};
 use crate::api::backup_control_server::BackupControl;
+use crate::api::volume_control_server::VolumeControl;
 use crate::api::{
     BackupConsistency, BackupPolicy, BackupRetention, StartCheckRequest, StartOperationRequest, StartRestoreRequest,
     StartRestoreResponse, VolumeCopy, VolumeOperationKind, VolumePhase,
 };
-use crate::proto::volume_control_server::VolumeControl;
 use crate::sim::lineage::oracle::Invariant;
 use crate::sim::lineage::swarm::{DAY, TARGET};
-use crate::sim::lineage::{Release, release_0_2};
 
 fn request(kind: VolumeOperationKind, copy: &VolumeCopy) -> StartOperationRequest {
     StartOperationRequest {
@@ -102,14 +101,7 @@ impl Operator {
             if self.swarm.is_up(&copy.node_id) { String::new() } else { self.choices.pick(self.swarm.nodes_up())? };
         self.oracle
             .note(format!("restore {} of {:?} from {} to {to:?} at {id:?}", copy.name, copy.slots, copy.hostname));
-        let at = match (id.clone(), self.swarm.release) {
-            (Some(id), _) => id,
-            (None, Release::Current | Release::WithoutReports) => "latest".to_owned(),
-            (None, Release::V0_2) => {
-                let has_replicas = self.copies_in_use().iter().filter(|other| other.name == copy.name).count() > 1;
-                release_0_2::latest(&self.swarm.repository.entries(), copy, has_replicas).ok_or("no snapshot")?
-            }
-        };
+        let at = id.clone().unwrap_or_else(|| "latest".to_owned());
         let plan = self.start_restore(copy, to, at, false)?;
         plan.notes.iter().for_each(|note| self.oracle.note(note.clone()));
         let entries = plan.items.iter().filter_map(|item| item.snapshot.as_ref());
@@ -140,12 +132,11 @@ impl Operator {
         let backup = Some(BackupPolicy { target: TARGET.into(), ..BackupPolicy::default() });
         let restore =
             Some(StartOperationRequest { to, snapshot, backup, ..request(VolumeOperationKind::Restore, copy) });
-        let is_single_volume = self.swarm.release == Release::V0_2;
-        let request = Request::new(StartRestoreRequest { restore, is_single_volume, is_dry_run, ..Default::default() });
+        let request = Request::new(StartRestoreRequest { restore, is_dry_run, ..Default::default() });
         self.swarm.call(async |control| BackupControl::start_restore(control, request).await)
     }
 
-    /// A recent snapshot loses a pack, or vanishes. Release 0.2.0 has no check, and refuses it.
+    /// A recent snapshot loses a pack, or vanishes.
     pub(super) fn damage_and_check(&mut self) -> Outcome {
         let repository = self.swarm.repository.clone();
         let victim = self.choices.pick(repository.snapshots().iter().rev().take(4))?.clone();

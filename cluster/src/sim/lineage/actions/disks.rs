@@ -4,12 +4,11 @@ use itertools::Itertools;
 use tonic::Request;
 
 use super::{Operator, Outcome};
+use crate::api::NodeCondition;
 use crate::api::backup_control_server::BackupControl;
 use crate::api::control_server::Control;
 use crate::api::{DataIdentity, RemoveNodeRequest, ResumeBackupsRequest};
-use crate::env::Chance;
-use crate::proto::NodeCondition;
-use crate::sim::lineage::Release;
+use crate::env::Random;
 use crate::sim::lineage::oracle::Files;
 use crate::sim::lineage::steps::{Host, Volume};
 use crate::volumes::existing;
@@ -98,10 +97,8 @@ impl Operator {
         }
         self.settle();
         self.oracle.decisions.insert(index, true);
-        if self.swarm.release != Release::V0_2 {
-            let request = Request::new(ResumeBackupsRequest { is_drill: false });
-            self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
-        }
+        let request = Request::new(ResumeBackupsRequest { is_drill: false });
+        self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
         Ok(())
     }
 }

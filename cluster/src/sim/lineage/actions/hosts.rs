@@ -6,7 +6,6 @@ use super::{Operator, Outcome};
 use crate::api::backup_control_server::BackupControl;
 use crate::api::control_server::Control;
 use crate::api::{AcceptLossRequest, RemoveNodeRequest, ResumeBackupsRequest};
-use crate::sim::lineage::Release;
 use crate::sim::lineage::oracle::{Invariant, Slot};
 use crate::sim::lineage::steps::Disk;
 use crate::sim::lineage::swarm::{DAY, Swarm};
@@ -140,10 +139,8 @@ impl Operator {
             self.settle();
         }
         self.oracle.decisions.insert(self.swarm.index, !is_drill);
-        if self.swarm.release != Release::V0_2 {
-            let request = Request::new(ResumeBackupsRequest { is_drill });
-            self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
-        }
+        let request = Request::new(ResumeBackupsRequest { is_drill });
+        self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
         Ok(())
     }
 }

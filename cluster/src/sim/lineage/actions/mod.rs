@@ -12,7 +12,7 @@ use itertools::Itertools;
 use super::Release;
 use super::oracle::Oracle;
 use super::swarm::Swarm;
-use crate::env::Chance;
+use crate::env::Random;
 use crate::sim::World;
 
 /// The error is why the action was refused, failed, or had nothing to work on.

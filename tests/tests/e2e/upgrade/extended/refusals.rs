@@ -115,7 +115,7 @@ fn swarm_upgrade_names_an_old_worker_and_changes_no_binary() {
 
 #[test]
 fn swarm_upgrade_names_a_container_with_an_old_shim_and_works_after_its_restart() {
-    let (hosts, lab) = installed_lab(&[PREVIOUS, FOURTH]);
+    let (hosts, lab) = installed_lab(&[PREVIOUS, THIRD]);
     let (client, worker) = (&hosts[0].node, lab.node(2));
     skep(worker, "run -d --name veteran busybox sleep 100000").ok();
     install(PREVIOUS, &hosts[1]);

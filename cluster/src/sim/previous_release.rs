@@ -1,5 +1,4 @@
-//! Mixed-version simulation tests: a swarm keeps working while one manager runs the first release, which is never sent
-//! fields that it does not know.
+//! A swarm keeps working while a manager runs the previous release, which is never sent a field that it does not know.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +10,7 @@ use crate::model::{
     Dependency, DependencyCondition, Mode, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, TaskReason,
     TaskState, UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateStatus,
 };
-use crate::proto::{Object, StoreTransaction, object};
-use crate::store::{DETAILS_SINCE, LEVEL, create};
+use crate::version::{LEVEL, PREVIOUS_LEVEL};
 
 /// The parts of a message that its reader does not know.
 fn unknown(message: &DynamicMessage) -> Vec<String> {
@@ -27,29 +25,24 @@ fn unknown(message: &DynamicMessage) -> Vec<String> {
     direct.chain(inner).collect()
 }
 
-/// The service and task fields that a manager of the first release would drop.
-fn unknown_to_the_first(world: &World) -> Vec<String> {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/first/wire");
+/// The fields of the state that a manager of the previous release would stop at.
+fn unknown_to_the_previous_release(world: &World) -> Vec<String> {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/previous");
     let compiled = protox::compile(["node.proto"], [directory]).unwrap();
     let pool = DescriptorPool::from_file_descriptor_set(compiled).unwrap();
-    let is_service_or_task =
-        |it: &Object| matches!(it.object, Some(object::Object::Service(_) | object::Object::Task(_)));
-    let actions = world.view.to_snapshot().objects.into_iter().filter(is_service_or_task).map(create).collect();
-    let written = StoreTransaction { actions, ..StoreTransaction::default() }.encode_to_vec();
-    let transaction = pool.get_message_by_name("skep.v1.StoreTransaction").unwrap();
-    unknown(&DynamicMessage::decode(transaction, written.as_slice()).unwrap())
+    let snapshot = pool.get_message_by_name("skep.v1.StoreSnapshot").unwrap();
+    unknown(&DynamicMessage::decode(snapshot, world.view.to_snapshot().encode_to_vec().as_slice()).unwrap())
 }
 
 #[test]
-fn swarm_works_with_manager_of_first_release() {
-    let mut world = World::new(3, 0);
-    world.store.enforce_schema_level();
+fn swarm_works_with_a_manager_of_the_previous_release() {
+    let mut world = World::at_level(3, 0, PREVIOUS_LEVEL);
     world.add_network("app", false);
     world.add_service("web", published(on_network(replicated(4, "x"), "app"), 8080)).unwrap();
     world.add_service("everywhere", ServiceSpec { mode: Mode::Global, ..replicated(1, "x") }).unwrap();
     world.ticks(8);
     assert_eq!((world.up("web").len(), world.up("everywhere").len()), (4, 3));
-    assert_eq!(unknown_to_the_first(&world), Vec::<String>::new());
+    assert_eq!(unknown_to_the_previous_release(&world), Vec::<String>::new());
 
     world.update_service("web", image("y")).unwrap();
     world.ticks(60);
@@ -62,21 +55,17 @@ fn swarm_works_with_manager_of_first_release() {
     world.set_availability("node1", NodeAvailability::Drain).unwrap();
     world.ticks(60);
     assert_eq!(world.up("web").iter().filter(|task| task.node_id == "node2").count(), 4);
-    assert_eq!(unknown_to_the_first(&world), Vec::<String>::new());
-
-    let mut newer = replicated(1, "x");
-    newer.task.single = true;
-    let refused = world.add_service("newer", newer).unwrap_err();
-    assert!(refused.message().contains("has to wait until every manager runs a release"), "{refused}");
+    assert_eq!(unknown_to_the_previous_release(&world), Vec::<String>::new());
 }
 
-/// Ticks, and returns the details that the update of `web` has had. Each must also be readable from the public view.
+/// Ticks, and returns the details that the update of `web` has had. Each must also follow from the message alone.
 fn update_details_seen(world: &mut World) -> Vec<UpdateDetails> {
     let mut seen = Vec::new();
     for _ in 0..60 {
         world.tick();
         if let Some(status) = world.view.services()["web"].update_status.clone() {
-            assert_eq!(UpdateStatus::from(crate::api::UpdateStatus::from(status.clone())), status);
+            let view = crate::api::UpdateStatus { details: None, ..status.clone().into() };
+            assert_eq!(UpdateStatus::from(view), status);
             seen.push(status.details);
         }
     }
@@ -93,7 +82,7 @@ fn running_web(level: u32, failure_action: UpdateFailureAction) -> World {
 }
 
 #[test]
-fn managers_that_know_no_details_read_them_from_the_update_message() {
+fn details_of_an_update_are_recovered_from_its_message() {
     for action in [UpdateFailureAction::Pause, UpdateFailureAction::Rollback] {
         let rolls_back = action == UpdateFailureAction::Rollback;
         let world = &mut running_web(LEVEL, action);
@@ -125,7 +114,7 @@ fn fail_task(world: &mut World, image: &str, error: &str) {
 
 #[test]
 fn output_of_a_failed_health_check_does_not_steer_the_update() {
-    for level in [DETAILS_SINCE - 1, LEVEL] {
+    for level in [PREVIOUS_LEVEL, LEVEL] {
         let world = &mut running_web(level, UpdateFailureAction::Pause);
         world.set_fate("y", Fate::NeverReady);
         world.update_service("web", image("y")).unwrap();
