@@ -7,8 +7,9 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Response};
 
+use crate::api::route_settings_client::RouteSettingsClient;
 use crate::api::routes_client::RoutesClient;
-use crate::api::{self, ListRefusedPortsRequest, Object, ObjectDetails, object};
+use crate::api::{self, GetProxyOptionsRequest, ListRefusedPortsRequest, Object, ObjectDetails, object};
 use crate::migrate::views::{self, DATA_LABEL_PREFIX, ERROR_LABEL, WAITS_FOR_LABEL, WAITS_OUT_LABEL};
 
 const WARNING_METADATA: &str = "skep-warning-bin";
@@ -16,11 +17,15 @@ const WARNING_METADATA: &str = "skep-warning-bin";
 const WARNINGS_MAX: usize = 12;
 const WARNING_BYTES_MAX: usize = 800;
 
-/// Whether the manager, or the leader to which it passes the call, is older than 0.3.0. Neither reports its level, but only 0.3.0 knows
-/// this call. It does not matter whether the caller may make it.
+/// Whether the manager, or the leader to which it passes a call, is older than 0.3.0. Neither reports its level, but each older release
+/// lacks one of these calls. It does not matter whether the caller may make them.
 pub(crate) async fn is_manager_older(channel: Channel) -> bool {
-    let response = RoutesClient::new(channel).list_refused_ports(ListRefusedPortsRequest::default()).await;
-    response.is_err_and(|status| status.code() == Code::Unimplemented)
+    let (mut routes, mut settings) = (RoutesClient::new(channel.clone()), RouteSettingsClient::new(channel));
+    let (ports, options) = tokio::join!(
+        routes.list_refused_ports(ListRefusedPortsRequest::default()),
+        settings.get_proxy_options(GetProxyOptionsRequest {})
+    );
+    [ports.err(), options.err()].iter().flatten().any(|status| status.code() == Code::Unimplemented)
 }
 
 /// Repeats a task's reasons and expected data in labels. **Without them, an agent of 0.3.0 would start the task on the wrong data.**

@@ -22,7 +22,6 @@ pub use self::remove::{PruneNetworks, PrunedNetworks};
 pub use self::status::{Status, status};
 use crate::ErrorKind;
 use crate::blocking::run_blocking;
-pub use crate::containers::connect::PendingConnection;
 use crate::convert::network;
 pub(crate) use crate::convert::network::BRIDGE_OPTION;
 use crate::docker::network::{CreateRequest, IpamConfig as IpamPool, Network};

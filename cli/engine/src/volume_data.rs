@@ -53,30 +53,10 @@ impl Engine {
         volume_data::back_up_volumes(&self.runtime()?, names, repository, policy)
     }
 
-    /// Restores a snapshot of volume `name` as the volume `restore_as`. `snapshot_selector` is "latest", an ID prefix or a time; an empty
-    /// `from_host` means any. Returns a note on where replaced files were kept, or "".
-    ///
-    /// # Errors
-    /// No single snapshot matches, it cannot be read, or a container is running on the volume. The volume is then unchanged.
-    pub fn restore_volume(
-        &self,
-        name: &str,
-        restore_as: &str,
-        snapshot_selector: &str,
-        from_host: &str,
-        repository: &RepositoryFiles,
-    ) -> Result<String> {
-        let mut options = RestoreOptions::default();
-        [options.volume, options.restore_as, options.at, options.from_host] =
-            [name, restore_as, snapshot_selector, from_host].map(str::to_owned);
-        options.is_single_volume = true;
-        Ok(self.restore_volumes(&options, repository)?.notes.join("; "))
-    }
-
     /// Atomically restores a volume and the volumes that were saved with it. Returns the snapshots that were used.
     ///
     /// # Errors
-    /// Same errors as [`Self::restore_volume`].
+    /// No single snapshot matches, it cannot be read, or a container is running on a volume. The volumes are then unchanged.
     pub fn restore_volumes(
         &self,
         options: &RestoreOptions,
@@ -93,10 +73,10 @@ impl Engine {
         volume_data::verify_backup(&self.runtime()?, options, repository)
     }
 
-    /// As `list_backups`, with the tags, and with the IDs of the snapshots that are known to be damaged.
+    /// The snapshots that skep has saved in a repository, oldest first, and the IDs of those that are known to be damaged.
     ///
     /// # Errors
-    /// Same errors as `list_backups`.
+    /// The repository cannot be read.
     pub fn list_backup_catalog(&self, repository: &RepositoryFiles) -> Result<ListCatalogResponse> {
         volume_data::list_backup_catalog(repository)
     }

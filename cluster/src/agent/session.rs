@@ -151,7 +151,7 @@ async fn register_and_run_session(
         session_id: String::new(),
         data_path_addr: config.data_path_addr.clone(),
         acknowledges: true,
-        unready_reason: unready_reason,
+        unready_reason,
         condition: Some(condition.into()),
     };
     let mut session = call_with_timeout(config, "the registration", client.session(Request::new(request))).await?;
@@ -259,7 +259,7 @@ async fn send_heartbeats(
             network_report,
             usage: task_usage,
             busy_quarters,
-            unready_reason: unready_reason,
+            unready_reason,
             condition: Some(condition.into()),
             restart_pending,
             health: Some(config.health.report(&config.env)),
@@ -334,7 +334,7 @@ pub(super) async fn announce_stop(config: &AgentConfig, worker: &Worker, shuts_d
             session_id,
             returns: true,
             shuts_down,
-            unready_reason: unready_reason,
+            unready_reason,
             condition: Some(condition.into()),
             ..HeartbeatRequest::default()
         };

@@ -9,10 +9,10 @@ use crate::api::node_volumes_client::NodeVolumesClient;
 use crate::api::volume_control_client::VolumeControlClient;
 use crate::api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, BackupTargetResponse,
-    CancelOperationResponse, DescribeOperationResponse, ListBackupsResponse, ListCatalogResponse, ListVolumesRequest,
-    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, RemoveSnapshotsRequest,
-    RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationRequest, StartOperationResponse,
-    StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, VolumeOperation,
+    CancelOperationResponse, DescribeOperationResponse, ListCatalogResponse, ListVolumesRequest, ListVolumesResponse,
+    MaintenanceMessage, OperationRequest, PutBackupTargetRequest, RemoveSnapshotsRequest, RemoveSnapshotsResponse,
+    ResumeBackupsRequest, StartCheckRequest, StartOperationRequest, StartOperationResponse, StartRestoreRequest,
+    StartRestoreResponse, StartVerificationRequest, VolumeOperation,
 };
 use crate::api::{AssignVolumesRequest, CheckVolumesRequest, ServiceSpec};
 use crate::error::Error;
@@ -51,8 +51,6 @@ calls! {
     put_backup_target(PutBackupTargetRequest) -> BackupTargetResponse;
     /// Removes a backup target. Its repository stays.
     remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
-    /// The snapshots in a target's repository.
-    list_backups(BackupTargetRequest) -> ListBackupsResponse;
     /// Makes one node's volume the one that services use.
     use_existing(AcceptLossRequest) -> AcceptLossResponse;
 }
@@ -101,7 +99,7 @@ impl Client {
     /// The leader is unreachable, or a node does not exist.
     pub async fn assign_volumes(&self, service: String, volumes: Vec<String>, nodes: Vec<String>) -> Result<(), Error> {
         let mut client = VolumeControlClient::new(self.channel.clone());
-        Ok(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await?.into_inner()).map(drop)
+        Ok(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await.map(drop)?)
     }
 
     /// Calls [`Executor::maintain`](crate::executor::Executor::maintain) on a node.

@@ -9,7 +9,7 @@ use skep_common::names::check_swarm_name;
 use super::ControlService;
 use crate::api::{
     BackupConsistency, BackupPolicy, BackupTarget, BackupTargetRequest, BackupTargetResponse, BlobKind,
-    ListBackupsResponse, PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult,
+    PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult,
 };
 use crate::error::Error;
 use crate::model::calendar::Calendar;
@@ -101,10 +101,6 @@ impl ControlService {
         })
         .await?;
         Ok(BackupTargetResponse {})
-    }
-
-    pub(super) async fn list_backups(&self, request: BackupTargetRequest) -> Result<ListBackupsResponse, Error> {
-        Ok(ListBackupsResponse { snapshots: self.list_snapshots(&request.name).await?.snapshots })
     }
 
     pub(super) async fn list_snapshots(&self, target: &str) -> Result<VolumeStepResult, Error> {

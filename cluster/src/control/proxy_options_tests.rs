@@ -119,7 +119,7 @@ async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
     let proxy = ProxySpec { enabled: true, http_port: 8008, ..ProxySpec::default() };
     crate::control::routes_tests::set_proxy(&control, proxy).await.unwrap();
     let warnings = crate::control::routes_tests::list(&control).await.warnings;
-    assert!(warnings.iter().any(|warning| warning.starts_with("node lost: down")), "{warnings:?}");
+    assert!(warnings.iter().any(|warning| warning.starts_with("nodes host-m1, lost: down")), "{warnings:?}");
 }
 
 #[test]

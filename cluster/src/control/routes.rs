@@ -220,7 +220,7 @@ fn node_warnings(view: &View, is_selected: impl Fn(&Node) -> bool) -> Vec<String
         );
     }
     // Include down nodes, because a proxy keeps running without its agent or a connection to the managers.
-    let down_nodes = view.nodes().values().filter(|node| node.is_down() && !node.has_left());
+    let down_nodes = view.nodes().values().filter(|node| node.has_registered() && node.is_down() && !node.has_left());
     let down_nodes = down_nodes.filter(|node| is_selected(node)).map(|node| node.hostname()).collect_vec();
     if !down_nodes.is_empty() {
         warnings.push(format!(

@@ -141,8 +141,6 @@ async fn the_proxy_and_services_never_share_a_port() {
     };
     assert_refused(create(&control, publishing(443)).await, "in use by the proxy");
     assert_eq!(create(&control, publishing(0)).await.unwrap().ports[0].published_port, 30001);
-    let warnings = list(&control).await.warnings;
-    assert!(warnings[0].starts_with("node host-w1: an older release"), "{warnings:?}");
 }
 
 #[tokio::test]

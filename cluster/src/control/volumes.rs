@@ -11,9 +11,9 @@ use crate::api::{
     CheckVolumesResponse,
 };
 use crate::api::{
-    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListBackupsResponse, ListVolumesRequest,
-    ListVolumesResponse, OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse,
-    StartRestoreRequest, VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
+    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListVolumesRequest, ListVolumesResponse,
+    OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse, VolumeCopy,
+    VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
 };
 use crate::error::Error;
 use crate::inventory::Inventory;
@@ -48,7 +48,6 @@ delegate_unary! {
     cancel_operation(OperationRequest) -> CancelOperationResponse;
     put_backup_target(PutBackupTargetRequest) -> BackupTargetResponse;
     remove_backup_target(BackupTargetRequest) -> BackupTargetResponse;
-    list_backups(BackupTargetRequest) -> ListBackupsResponse;
     check_volumes(CheckVolumesRequest) -> CheckVolumesResponse;
     assign_volumes(AssignVolumesRequest) -> AssignVolumesResponse;
     use_existing(AcceptLossRequest) -> AcceptLossResponse;
@@ -105,10 +104,6 @@ impl ControlService {
         super::spec::check_encoded_size("a volume operation", &request)?;
         if VolumeOperationKind::try_from(request.kind).is_err() {
             return Err(Error::not_supported("the leader does not know this volume operation: upgrade it"));
-        }
-        if request.kind() == VolumeOperationKind::Restore {
-            let request = StartRestoreRequest { restore: Some(request), ..StartRestoreRequest::default() };
-            return Ok(StartOperationResponse { ids: vec![self.start_restore(request).await?.id] });
         }
         let ids = self.decide_and_commit(|view| {
             let view = &with_current_copies(view);

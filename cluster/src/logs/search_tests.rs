@@ -62,19 +62,10 @@ async fn search(search: LogSearch, tail: Option<u64>, times: Option<[i64; 2]>) -
 }
 
 #[tokio::test]
-async fn log_search_fails_with_upgrade_hint_only_if_old_node_cannot_apply_the_filter() {
-    let refusal = "incomplete log stream: node n is too old to filter logs: upgrade it";
+async fn log_search_returns_the_lines_of_a_node_up_to_the_requested_time() {
     let until = LogSearch { until_ns: Some(1), ..LogSearch::default() };
-    let pattern = LogSearch { pattern: Some("y".into()), ..LogSearch::default() };
-    let cases = [
-        (LogSearch::default(), Some(2), "12"),
-        (until.clone(), None, "1"),
-        (until, Some(2), refusal),
-        (pattern, None, refusal),
-    ];
-    for (request, tail, expected) in cases {
-        assert_eq!(search(request, tail, Some([1, 2])).await, expected);
-    }
+    assert_eq!(search(LogSearch::default(), Some(2), Some([1, 2])).await, "12");
+    assert_eq!(search(until, None, Some([1, 2])).await, "1");
 }
 
 #[tokio::test]

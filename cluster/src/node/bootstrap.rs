@@ -84,7 +84,7 @@ pub(super) fn build_bootstrap_transaction(
         ..Cluster::default()
     };
     let mut first_node = ca::new_node(node, request.availability());
-    first_node.description = Some(description);
+    first_node.description = Some(NodeDescription { level: LEVEL, ..description });
     first_node.manager_status =
         Some(ManagerStatus { addr: node.addr.map(|addr| addr.to_string()).unwrap_or_default(), ..Default::default() });
     let ingress_network = Network {

@@ -12,9 +12,10 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::*;
+use crate::api;
 use crate::api::RaftMessage;
 use crate::api::ca_server::CaServer;
-use crate::api::raft_membership_server::RaftMembershipServer;
+use crate::api::raft_membership_server::RaftMembership;
 use crate::api::raft_server::{Raft as Rpc, RaftServer};
 use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
 use crate::env::{AgentEnv, SeededRng};
@@ -39,6 +40,32 @@ struct TestMember {
     is_cut_off: Arc<AtomicBool>,
     /// While set, entries take longer to reach this member than a leader may go without a response.
     is_far: Arc<AtomicBool>,
+}
+
+/// A joining manager that reports an empty log, and does nothing else.
+struct EmptyLog;
+
+#[tonic::async_trait]
+impl RaftMembership for EmptyLog {
+    async fn position(&self, _: Request<api::PositionRequest>) -> Result<Response<api::PositionResponse>, Status> {
+        Ok(Response::new(api::PositionResponse::default()))
+    }
+
+    async fn join_raft(&self, _: Request<api::JoinRaftRequest>) -> Result<Response<api::JoinRaftResponse>, Status> {
+        Err(Status::unavailable("no member"))
+    }
+
+    async fn leave_raft(&self, _: Request<api::LeaveRaftRequest>) -> Result<Response<api::LeaveRaftResponse>, Status> {
+        Err(Status::unavailable("no member"))
+    }
+
+    async fn take_over(&self, _: Request<api::TakeOverRequest>) -> Result<Response<api::TakeOverResponse>, Status> {
+        Err(Status::unavailable("no member"))
+    }
+
+    async fn reach(&self, _: Request<api::ReachRequest>) -> Result<Response<api::ReachResponse>, Status> {
+        Err(Status::unavailable("no member"))
+    }
 }
 
 /// Wraps the member's service, to block entries or all messages on demand.
@@ -566,8 +593,9 @@ async fn new_raft_member_does_not_vote_until_caught_up() {
     let tls = Arc::new(Tls::new(
         Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap(),
     ));
-    let routes =
-        Routes::new(CaServer::new(CaService::new(first.node.clone(), AgentEnv::system(), root_pem.to_vec()))).prepare();
+    let routes = Routes::new(CaServer::new(CaService::new(first.node.clone(), AgentEnv::system(), root_pem.to_vec())))
+        .add_service(RaftMembershipServer::new(EmptyLog))
+        .prepare();
     let stop = CancellationToken::new();
     tokio::spawn(crate::transport::serve_grpc_over_tls(
         listener,

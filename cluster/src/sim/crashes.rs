@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::error::MACHINE_WENT_DOWN;
-
 use super::*;
 use crate::model::{RestartPolicy, Task, TaskState, UpdateConfig, UpdateFailureAction, UpdateState};
 
@@ -154,12 +152,12 @@ fn node_reboot_neither_uses_nor_resets_restart_attempts() {
     spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(10);
-    for (error, up) in [(MACHINE_WENT_DOWN, 1), ("out of memory", 1), (MACHINE_WENT_DOWN, 1), ("out of memory", 0)] {
+    let (reboot, crash) = (crate::model::TaskReason::MachineDown, crate::model::TaskReason::OutOfMemory);
+    for (reason, up) in [(reboot, 1), (crash, 1), (reboot, 1), (crash, 0)] {
         let mut task = Task::clone(world.up("s")[0]);
         task.status.state = TaskState::Failed;
-        task.status.err = format!("task: non-zero exit (137): {error}");
-        world.apply(vec![crate::store::update(task)]);
+        world.apply(vec![crate::store::update(task.with_error(reason, "task: non-zero exit (137)"))]);
         world.ticks(10);
-        assert_eq!(world.up("s").len(), up, "{error}");
+        assert_eq!(world.up("s").len(), up, "{reason:?}");
     }
 }

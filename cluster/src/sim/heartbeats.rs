@@ -167,8 +167,13 @@ async fn node_takes_no_tasks_while_it_reports_a_disk_or_network_error() {
             ("cannot change its networks: b", "takes no new tasks: cannot change its networks: b"),
             ("", ""),
         ] {
-            let beat =
-                HeartbeatRequest { session_id: session.clone(), unready_reason: reported.into(), ..Default::default() };
+            let condition = reported.contains("networks").then_some(crate::model::NodeCondition::NetworkError.into());
+            let beat = HeartbeatRequest {
+                session_id: session.clone(),
+                condition,
+                unready_reason: reported.into(),
+                ..Default::default()
+            };
             dispatcher.heartbeat(from_node(0, beat)).await.unwrap();
             let view = store.view();
             assert_eq!(view.nodes()["node0"].status.message, expected);

@@ -116,7 +116,7 @@ fn data_on_a_node_that_was_down_during_the_deploy_is_named_before_and_after() {
     let mut world = World::with_disks(2, 0);
     world.cut("node1");
     import(&mut world, "node1");
-    assert_contains(&plan_warnings(&mut world, "s", stateful(1)), "runs an older release: node1");
+    assert_contains(&plan_warnings(&mut world, "s", stateful(1)), "does not answer: node1");
     deploy(&mut world, "s", stateful(1));
     world.heal("node1");
     world.ticks(5);

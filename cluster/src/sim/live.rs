@@ -35,6 +35,7 @@ use crate::store::{AllocationLock, MemoryStore, Store, View, create, remove, upd
 use crate::timing::Timing;
 use crate::transport::{Caller, ConnectionKind, Managers, Peers};
 use crate::usage::UsageHub;
+use crate::version::LEVEL;
 
 /// A leader on its own port, without TLS. The user agent identifies the caller instead of a certificate.
 pub(super) struct Leader {
@@ -62,6 +63,11 @@ impl Leader {
             Ok(request)
         };
         let server = Server::builder()
+            .add_service(ca_server::CaServer::new(crate::ca::CaService::new(
+                store.clone(),
+                AgentEnv::system(),
+                Vec::new(),
+            )))
             .add_service(DispatcherServer::with_interceptor(dispatcher.clone(), identify))
             .add_service(LogBrokerServer::with_interceptor(logs.clone(), identify));
         let serving = stop.clone();
@@ -138,7 +144,7 @@ impl Swarm {
     async fn with_heartbeat(nodes: usize, dispatcher_heartbeat_ns: i64) -> Self {
         let store = Arc::new(MemoryStore::new());
         let spec = ClusterSpec { task_history_limit: Some(5), dispatcher_heartbeat_ns, ..ClusterSpec::default() };
-        let cluster = Cluster { id: "cluster".into(), spec, ..Cluster::default() };
+        let cluster = Cluster { id: "cluster".into(), spec, level: LEVEL, ..Cluster::default() };
         store.propose(vec![create(cluster)]).await.unwrap();
         let leader = Leader::start(store.clone()).await;
         let mut swarm = Self {
@@ -510,6 +516,22 @@ async fn registration_with_an_unusable_data_path_address_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_registers_only_if_it_runs_this_release_or_the_previous_one() {
+    let swarm = Swarm::patient().await;
+    swarm.store.propose(vec![create(Node { id: "n".into(), ..Node::default() })]).await.unwrap();
+    let link = Link { node_id: "n".into(), addr: swarm.addr.subscribe() };
+    let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
+    let request = |level| {
+        let description = Some(NodeDescription { hostname: "web1".into(), level, ..NodeDescription::default() });
+        SessionRequest { description, ..SessionRequest::default() }
+    };
+    let refused = client.session(request(LEVEL - 2)).await.unwrap_err();
+    assert!(refused.message().starts_with("node web1 runs a release of skep that is too old"), "{refused}");
+    assert!(!swarm.store.view().nodes()["n"].has_registered());
+    client.session(request(LEVEL - 1)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_the_address_of_a_live_node_cannot_register() {
     let swarm = Swarm::patient().await;
     let mut clients = Vec::new();
@@ -518,7 +540,7 @@ async fn node_with_the_address_of_a_live_node_cannot_register() {
         let link = Link { node_id: id.into(), addr: swarm.addr.subscribe() };
         clients.push(DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap()));
     }
-    let description = Some(NodeDescription { hostname: "web1".into(), ..NodeDescription::default() });
+    let description = Some(NodeDescription { hostname: "web1".into(), level: LEVEL, ..NodeDescription::default() });
     let request = SessionRequest { data_path_addr: "10.0.0.1".into(), description, ..SessionRequest::default() };
     let mut sessions = Vec::new();
     for _ in 0..2 {

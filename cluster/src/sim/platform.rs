@@ -19,7 +19,10 @@ fn one_by_one(spec: ServiceSpec) -> ServiceSpec {
 fn end(world: &mut World, state: TaskState, error: &str) {
     let mut task = Task::clone(world.up("s")[0]);
     (task.status.state, task.status.err) = (state, error.to_owned());
-    world.apply(vec![crate::store::update(task)]);
+    let reason =
+        if error == LEASE_EXPIRED { crate::model::TaskReason::LeaseExpired } else { crate::model::TaskReason::Exited };
+    let text = task.status.err.clone();
+    world.apply(vec![crate::store::update(task.with_error(reason, &text))]);
 }
 
 #[test]

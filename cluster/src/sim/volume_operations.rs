@@ -152,6 +152,13 @@ impl Swarm {
             backup,
             ..Default::default()
         };
+        if kind == VolumeOperationKind::Restore {
+            let request =
+                Request::new(crate::api::StartRestoreRequest { restore: Some(request), ..Default::default() });
+            return self.world.call_control(|control| {
+                crate::api::backup_control_server::BackupControl::start_restore(control, request).now_or_never()
+            });
+        }
         self.world.call_control(|control| VolumeControl::start_operation(control, Request::new(request)).now_or_never())
     }
 

@@ -66,17 +66,19 @@ fn volume_affinity_holds_through_updates_scaling_and_node_loss() {
 }
 
 #[test]
-fn volume_affinity_ends_when_disabled_or_node_is_removed() {
-    for release in [
-        (|world, _| world.update_service("s", |spec| spec.volume_affinity = false).unwrap()) as fn(&mut World, &str),
-        |world, node| world.apply(vec![remove(ObjectKind::Node, node)]),
-    ] {
+fn volume_affinity_ends_when_it_is_disabled_also_after_the_node_is_removed() {
+    for removes_node in [false, true] {
         let mut world = world_of(2, 1);
         let home = places(&world)[&1].clone();
         world.set_availability(&home, NodeAvailability::Drain).unwrap();
         world.ticks(20);
         assert!(world.running().is_empty(), "it stops with its node");
-        release(&mut world, &home);
+        if removes_node {
+            world.apply(vec![remove(ObjectKind::Node, &home)]);
+            world.ticks(8);
+            assert!(world.running().is_empty(), "it waits for its data");
+        }
+        world.update_service("s", |spec| spec.volume_affinity = false).unwrap();
         world.ticks(8);
         assert_ne!(places(&world)[&1], home);
     }

@@ -75,8 +75,9 @@ fn protocol(directory: &Path) -> BTreeMap<String, Option<String>> {
 fn swarm_protocol_stays_wire_compatible_with_the_previous_release() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
     let mut released = protocol(&fixture("previous"));
-    // Only nodes that are refused now have used this message.
-    released.retain(|name, _| !name.starts_with("VolumeSurvey."));
+    // Only peers that are refused now have used these.
+    let unused = ["VolumeSurvey.", "ListBackupsResponse.", "VolumeControl/ListBackups"];
+    released.retain(|name, _| !unused.iter().any(|prefix| name.starts_with(prefix)));
     assert!(released.len() > 1000);
     for (name, kind) in released {
         let current = now.get(&name).unwrap_or_else(|| panic!("{name} is gone: reserve its number"));

@@ -86,7 +86,7 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
         | ("VolumeControl", "ListVolumes" | "StartOperation" | "GetOperation" | "CancelOperation")
         | (
             "VolumeControl",
-            "PutBackupTarget" | "RemoveBackupTarget" | "ListBackups" | "CheckVolumes" | "UseExisting" | "AssignVolumes",
+            "PutBackupTarget" | "RemoveBackupTarget" | "CheckVolumes" | "UseExisting" | "AssignVolumes",
         )
         | ("BackupControl", "ListCatalog" | "StartRestore" | "StartCheck" | "StartVerification")
         | ("BackupControl", "DescribeOperation" | "RemoveSnapshots" | "ResumeBackups" | "AcceptLoss")

@@ -99,8 +99,7 @@ impl Reconciler for VolumeReconciler {
     /// The stages of this function may change the same objects, so each runs only if the earlier ones have nothing to change.
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         self.read_changes(view, now_ns);
-        let mut decision = Decision::default();
-        decision.changes = history::correct_future_dates(view, now_ns);
+        let mut decision = Decision { changes: history::correct_future_dates(view, now_ns), ..Decision::default() };
         if !decision.changes.is_empty() {
             return decision;
         }

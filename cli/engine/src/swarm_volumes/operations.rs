@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use skep_cluster::api::{
     ListNodesRequest, ListVolumesRequest, OperationDetails, OperationPurpose, OperationRequest, StartOperationRequest,
-    VolumeOperation, VolumeOperationKind, VolumePhase,
+    VolumeOperation, VolumePhase,
 };
 use skep_common::ErrorKind;
 
@@ -80,7 +80,7 @@ impl Swarm {
     /// # Errors
     /// The managers refuse the request.
     pub async fn start_volume_operation(&self, mut request: StartOperationRequest) -> Result<Vec<String>> {
-        let needs_source = request.from.is_empty() && request.kind() != VolumeOperationKind::Restore;
+        let needs_source = request.from.is_empty();
         let error = match self.client().start_operation(request.clone()).await {
             Err(error) if error.kind() == ErrorKind::NotFound && needs_source => error,
             start_result => return Ok(start_result?.ids),

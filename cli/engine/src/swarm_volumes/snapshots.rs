@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use skep_cluster::api::{
-    BackupSnapshot, BackupTargetRequest, CatalogEntry, ListCatalogResponse, RemoveSnapshotsRequest, SnapshotRemoval,
+    BackupTargetRequest, CatalogEntry, ListCatalogResponse, RemoveSnapshotsRequest, SnapshotRemoval,
 };
 use skep_cluster::catalog::Snapshot;
 
@@ -41,12 +41,6 @@ pub struct SnapshotSummary {
     pub is_incomplete: bool,
 }
 
-impl From<BackupSnapshot> for SnapshotSummary {
-    fn from(BackupSnapshot { id, time_ns, volume, hostname, bytes }: BackupSnapshot) -> Self {
-        Self { id, time: timestamp(time_ns).unwrap_or_default(), volume, hostname, bytes, ..Self::default() }
-    }
-}
-
 impl From<&CatalogEntry> for SnapshotSummary {
     fn from(entry: &CatalogEntry) -> Self {
         let snapshot = Snapshot::parse(entry);
@@ -60,7 +54,12 @@ impl From<&CatalogEntry> for SnapshotSummary {
             data_id: snapshot.data_id().to_owned(),
             set: snapshot.set().to_owned(),
             is_drill: snapshot.is_drill(),
-            ..snapshot.to_api().into()
+            id: entry.id.clone(),
+            time: timestamp(entry.time_ns).unwrap_or_default(),
+            volume: snapshot.volume().to_owned(),
+            hostname: entry.hostname.clone(),
+            bytes: entry.bytes,
+            ..Self::default()
         }
     }
 }

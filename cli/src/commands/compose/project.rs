@@ -54,8 +54,7 @@ pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[Stri
 /// # Errors
 /// Same errors as [`load_from_flags`].
 pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
-    let mut local_project = LocalProject::default();
-    local_project.services = services.to_vec();
+    let mut local_project = LocalProject { services: services.to_vec(), ..LocalProject::default() };
     let loaded_project =
         apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?));
     let Some(name) = explicit_name(flags, &local_project.environment) else { return accept(loaded_project?) };

@@ -104,6 +104,5 @@ fn up_options(args: &Flags) -> Up {
         scale: create_flags.scale.iter().cloned().collect(),
         remove_orphans: create_flags.remove_orphans,
         timeout: args.timeout,
-        ..Up::default()
     }
 }

@@ -50,9 +50,8 @@ pub(crate) fn run_one_off_task(node: &Node, args: &Run) -> Result<i32> {
 fn build_options(args: &Run) -> Result<OneOffOptions> {
     ensure!(!(args.tty && args.interactive) || std::io::stdin().is_terminal(), "the input device is not a TTY");
     let mut arguments = args.arguments.iter().cloned();
-    let mut options = OneOffOptions::default();
-    options.service = arguments.next().unwrap_or_default();
-    options.args = arguments.collect();
+    let service = arguments.next().unwrap_or_default();
+    let mut options = OneOffOptions { service, args: arguments.collect(), ..OneOffOptions::default() };
     if options.args.first().is_some_and(|first| first == "--") {
         options.args.remove(0);
     }

@@ -148,7 +148,10 @@ fn backup_retention_deletes_only_snapshots_with_the_given_tags() {
     repository.forget_except(&tags, &Retention { daily: 1, ..Retention::default() }, &spared.id).unwrap();
     let snapshots = repository.snapshots().unwrap();
     assert_eq!(Vec::from_iter(snapshots.iter().map(|snapshot| snapshot.time.as_second() / 3600)), [0, 26, 51, 2]);
-    assert_eq!(new.tags.iter().find_map(|tag| crate::backup::order::parse_after_tag(tag)), Some(snapshots[2].time));
+    assert_eq!(
+        new.tags.iter().filter_map(|tag| crate::backup::order::parse_after_tag(tag)).max(),
+        Some(snapshots[2].time)
+    );
 }
 
 #[test]

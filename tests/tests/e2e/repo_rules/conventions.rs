@@ -2,7 +2,7 @@
 
 use regex::Regex;
 
-use super::{PRODUCT, assert_only_in, members, read, sources};
+use super::{assert_only_in, members, read, sources};
 
 #[test]
 fn every_source_file_starts_with_a_module_doc_comment() {

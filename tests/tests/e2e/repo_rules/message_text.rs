@@ -12,6 +12,7 @@ const RELEASED_FORMATS: &[(&str, usize)] = &[
     ("cli/engine/src/swarm/quorum.rs", 1),
     ("cluster/src/agent/step.rs", 3),
     ("cluster/src/migrate/views.rs", 19),
+    ("cluster/src/releases/probe.rs", 1),
     ("image/src/registry/transport.rs", 2),
 ];
 

@@ -20,17 +20,20 @@ pub(super) fn report(runtime: &Runtime, kept: Option<&KeptVolumes>) -> Result<BT
     for container in runtime.list(false)? {
         for mount in &container.mounts {
             let MountType::Volume { name, .. } = &mount.kind else { continue };
-            let mut found = FoundMount::default();
-            found.task_id = container.labels.get(TASK_LABEL).cloned().unwrap_or_default();
-            (found.container, found.target) = (container.name.clone(), mount.target.clone());
-            (found.is_writable, found.is_anonymous) = (!mount.read_only, mount.anonymous);
+            let found = FoundMount {
+                task_id: container.labels.get(TASK_LABEL).cloned().unwrap_or_default(),
+                container: container.name.clone(),
+                target: mount.target.clone(),
+                is_writable: !mount.read_only,
+                is_anonymous: mount.anonymous,
+            };
             mounts.entry(name.clone()).or_default().push(found);
         }
     }
     let mut report = BTreeMap::new();
     for volume in volumes {
-        let mut found = FoundVolume::default();
-        found.mounts = mounts.remove(&volume.name).unwrap_or_default();
+        let mut found =
+            FoundVolume { mounts: mounts.remove(&volume.name).unwrap_or_default(), ..FoundVolume::default() };
         if volume.anonymous && found.mounts.iter().all(|mount| mount.task_id.is_empty()) {
             continue;
         }
