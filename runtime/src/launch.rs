@@ -81,7 +81,7 @@ impl Launch {
         files::load_json(&paths.launch_file())
     }
 
-    /// Writes the launch configuration .
+    /// Writes the launch configuration.
     ///
     /// # Errors
     /// The file cannot be written.

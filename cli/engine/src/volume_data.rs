@@ -43,7 +43,7 @@ impl Engine {
     /// a day.
     ///
     /// # Errors
-    /// Same errors as [`Self::back_up_volume`].
+    /// The volume or the repository cannot be used, or a hook fails. Consistency `stop` is refused while a writer is running.
     pub fn back_up_volumes(
         &self,
         names: &[String],

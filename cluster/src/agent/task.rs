@@ -299,7 +299,7 @@ impl TaskManager {
                     self.queue_report();
                 }
             }
-            // Warn only the first time that the container's shim rejects a lease update.  The agent tries again at every renewal.
+            // Warn only the first time that the container's shim rejects a lease update. The agent tries again at every renewal.
             Err(error) if !std::mem::replace(&mut self.is_lease_refused, true) => {
                 tracing::warn!(%error, "cannot forward the lease to the container; it will not stop by itself if the \
                          agent dies");

@@ -201,7 +201,7 @@ impl EntriesBuilder<'_> {
     }
 
     /// Maps each target port of the service's proxy routes to the port on which `task` serves it. The map is empty unless `network` is the
-    /// ingress network .
+    /// ingress network.
     fn route_ports(&self, task: &Task, network: &str) -> BTreeMap<u32, u32> {
         let (view, task_ports) = (self.view, &task.endpoint.route_ports);
         let is_ingress = || view.networks().get(network).is_some_and(|network| network.spec.ingress);

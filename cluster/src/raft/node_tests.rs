@@ -15,7 +15,7 @@ use super::*;
 use crate::api;
 use crate::api::RaftMessage;
 use crate::api::ca_server::CaServer;
-use crate::api::raft_membership_server::RaftMembership;
+use crate::api::raft_membership_server::{RaftMembership, RaftMembershipServer};
 use crate::api::raft_server::{Raft as Rpc, RaftServer};
 use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
 use crate::env::{AgentEnv, SeededRng};

@@ -153,7 +153,7 @@ pub(super) fn summarize_findings(view: &View, check_operation: &VolumeOperation)
 }
 
 /// Returns the store actions needed after a backup target's URL has changed, since earlier backups may not exist at the new URL. They
-/// schedule a repository check .
+/// schedule a repository check.
 pub(crate) fn doubt_saved_backups(
     view: &View,
     backup_target: &str,

@@ -131,7 +131,7 @@ fn details_with_result(view: &View, operation: &VolumeOperation, result: &Volume
     details
 }
 
-/// The change that stores an operation's details, if they have changed .
+/// The change that stores an operation's details, if they have changed.
 pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) -> Option<StoreAction> {
     let has_changed = *view.record(id).unwrap_or(&OperationDetails::default()) != details;
     has_changed.then(|| view.put_record(id, details))

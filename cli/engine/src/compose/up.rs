@@ -155,7 +155,7 @@ impl Engine {
     /// Prepares for `compose run`: creates networks and volumes and, unless `no_deps`, brings the dependencies up.
     ///
     /// # Errors
-    /// Same errors as [`Self::compose_up`].
+    /// Same errors as [`Self::compose_create`].
     pub async fn prepare_one_off(
         &self,
         project: &Project,

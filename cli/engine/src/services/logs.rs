@@ -123,7 +123,7 @@ impl Swarm {
     /// Streams logs like [`Self::service_logs`], but the nodes filter the lines and add those of removed tasks.
     ///
     /// # Errors
-    /// [`ErrorKind::BadArgument`] for invalid search options. The stream yields an error if the logs end up incomplete, or if no node knows
+    /// [`crate::ErrorKind::BadArgument`] for invalid search options. The stream yields an error if the logs end up incomplete, or if no node knows
     /// the target.
     pub async fn search_logs(
         &self,

@@ -28,7 +28,7 @@ impl Swarm {
     /// Lists releases like [`Self::list_releases`], but never returns an empty list.
     ///
     /// # Errors
-    /// Those of `list_releases`, and [`ErrorKind::NotFound`] if the stack has no releases.
+    /// Those of `list_releases`, and [`crate::ErrorKind::NotFound`] if the stack has no releases.
     pub async fn stack_history(&self, stack: &str) -> Result<Vec<Release>> {
         let missing_message =
             format!("stack {stack} has no releases: its history starts with the next `skep stack deploy`");
@@ -40,7 +40,7 @@ impl Swarm {
     /// The names of the services that were updated, created or removed outside a stack release since `latest_release`.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`] if this node is not a manager.
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn services_changed_since(&self, latest_release: &Release) -> Result<Vec<String>> {
         Ok(find_changed_services(latest_release, &self.list_stored_services(&latest_release.stack).await?))
     }

@@ -118,7 +118,7 @@ pub struct DeployStack {
     pub prune: bool,
     /// Send the caller's registry credentials to the swarm.
     pub with_registry_auth: bool,
-    /// As [`crate::services::Pinning::is_strict`].
+    /// An image fails the deploy if its registry refuses the look-up and no node has a copy. Otherwise that is a warning.
     pub is_strict: bool,
 }
 

@@ -57,7 +57,7 @@ impl Swarm {
     /// Asks every node for the volumes of these stacks.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`] if this node is not a manager.
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
         let external_volumes = self.client().list_external_volumes(ListExternalVolumesRequest {}).await?.names;

@@ -12,7 +12,7 @@ impl Swarm {
     /// The proxy's options. [`Swarm::change`] sets them.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAManager`] if this node is not a manager.
+    /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub async fn proxy_options(&self) -> Result<ProxyOptions> {
         Ok(self.client().get_proxy_options(GetProxyOptionsRequest {}).await?)
     }

@@ -57,7 +57,7 @@ impl std::fmt::Debug for TraefikConfig {
 
 impl TraefikConfig {
     /// Reads options such as `entrypoints.web.address` and `http.middlewares.auth.basicauth.users`, in the syntax of labels.
-    /// [`resolve_with`](crate::resolve_with) reports what is invalid or unsupported.
+    /// [`resolve`](crate::resolve()) reports what is invalid or unsupported.
     pub fn parse(static_options: &BTreeMap<String, String>, dynamic_options: &BTreeMap<String, String>) -> Self {
         let mut config = Self::default();
         let mut file_declaration = Declaration::named(FILE_PROVIDER, FILE_PROVIDER);
