@@ -26,6 +26,7 @@ use super::types::{Node, RaftId, TypeConfig};
 use crate::api::RaftMessage;
 use crate::api::raft_client::RaftClient;
 use crate::env::Clock;
+use crate::store::View;
 use crate::timing::Timing;
 use crate::transport::{ConnectionKind, Peers};
 use crate::version;
@@ -48,6 +49,7 @@ pub(super) struct PeerLiveness {
     members: Arc<Mutex<HashMap<RaftId, PeerStatus>>>,
     clock: Arc<dyn Clock>,
     timing: Timing,
+    views: watch::Receiver<Arc<View>>,
 }
 
 #[derive(Debug, Default)]
@@ -65,8 +67,19 @@ struct PeerStatus {
 
 impl PeerLiveness {
     /// Creates a liveness tracker that has no information about any Raft peer yet.
-    pub(super) fn new(clock: Arc<dyn Clock>, timing: Timing) -> Self {
-        Self { members: Arc::default(), clock, timing }
+    pub(super) fn new(clock: Arc<dyn Clock>, timing: Timing, views: watch::Receiver<Arc<View>>) -> Self {
+        Self { members: Arc::default(), clock, timing, views }
+    }
+
+    /// Refuses a manager that cannot apply the log. It still appends to its own, but must count towards no majority.
+    fn check_level(&self, level: u32) -> Result<(), Status> {
+        if version::is_too_old(level) {
+            return Err(version::refusal("it runs").into());
+        }
+        match self.views.borrow().cluster().is_some_and(|cluster| level < cluster.level) {
+            true => Err(Status::failed_precondition("its release cannot read the swarm's state: upgrade it")),
+            false => Ok(()),
+        }
     }
 
     fn with_peer<T>(&self, member: RaftId, work: impl FnOnce(&mut PeerStatus) -> T) -> T {
@@ -262,11 +275,8 @@ impl PeerClient {
         };
         let response = self.liveness.clock.timeout(request_timeout, rpc_future).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-        // A manager that is too old counts towards no majority.
-        let response = response.and_then(|response| match version::is_too_old(response.get_ref().level) {
-            true => Err(version::refusal("it runs").into()),
-            false => Ok(response),
-        });
+        let response =
+            response.and_then(|response| self.liveness.check_level(response.get_ref().level).map(|()| response));
         match &response {
             Ok(response) => self.liveness.record_response(self.target, &self.addr, response.get_ref()),
             Err(status) => self.liveness.record_no_response(self.target, &self.addr, status),
@@ -481,7 +491,7 @@ mod tests {
 
     #[test]
     fn raft_peer_time_scale_mismatch_is_reported_once() {
-        let liveness = PeerLiveness::new(Arc::new(SystemClock), Timing::default());
+        let liveness = PeerLiveness::new(Arc::new(SystemClock), Timing::default(), watch::channel(Arc::default()).1);
         let reported = [0, 100, 400, 400, 100, 400].map(|percent| liveness.is_new_time_scale_mismatch(1, percent));
         assert_eq!(reported, [false, false, true, false, false, true]);
         assert!(liveness.is_new_time_scale_mismatch(2, Timing::scaled(4.0).scale_percent()));
@@ -504,7 +514,11 @@ mod tests {
         let clock = Arc::new(ManualClock::starting_at(0));
         let tip = watch::Sender::new(LogProgress { appended: Some(id(5)), ..LogProgress::default() });
         let peers = Arc::new(Peers::with_connector(|addr| Err(WireError::Address(addr.to_owned()))));
-        let mut network = Network::new(peers, PeerLiveness::new(clock.clone(), Timing::default()), tip.subscribe());
+        let mut network = Network::new(
+            peers,
+            PeerLiveness::new(clock.clone(), Timing::default(), watch::channel(Arc::default()).1),
+            tip.subscribe(),
+        );
         (network.new_client(2, &Node::default()).await, clock, tip)
     }
 

@@ -149,7 +149,7 @@ impl RaftNode {
         let mut state_machine = StateMachine::new(snapshot, &path, disk_space.clone())?.with_member_id(id);
         force_reelection(id, log.clone(), &mut state_machine).await?;
         let (view_receiver, snapshot_store) = (state_machine.watch_views(), state_machine.snapshot_file());
-        let liveness = PeerLiveness::new(clock.clone(), settings.timing);
+        let liveness = PeerLiveness::new(clock.clone(), settings.timing, view_receiver.clone());
         let network = Network::new(settings.peers.clone(), liveness.clone(), log.watch_progress());
         let config = Arc::new(openraft_config(&settings)?);
         let raft = Raft::new(id, config, network.clone(), log.clone(), state_machine).await;
