@@ -38,6 +38,9 @@ fn main() -> ExitCode {
         return to_process_exit_code(commands::oci::main(name, argv));
     }
     if commands::version::is_version_only(&argv) {
+        if let Some(Err(error)) = argv.first().map(|name| skep_engine::swarm::check_installing_agent(name.as_ref())) {
+            return report(Err(error.into()));
+        }
         return to_process_exit_code(commands::version::print_short_version().unwrap_or(1));
     }
     if let Some(remote_result) = remote::forward_to_manager(&argv) {

@@ -42,6 +42,7 @@ use crate::docker::swarm::{ExternalCa, ProxyConfig};
 use crate::error::{Error, Result};
 pub use join::Founded;
 pub use start::AgentProgram;
+pub use too_old::check_installing_agent;
 
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;

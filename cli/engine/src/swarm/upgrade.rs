@@ -131,7 +131,8 @@ impl Swarm {
             };
             let version = node.description.engine.engine_version.clone().unwrap_or_default();
             upgrade_plan.steps.push(Step {
-                hostname: node.hostname().to_owned(),
+                // A node whose join has failed has no name.
+                hostname: if node.hostname().is_empty() { &node.id } else { node.hostname() }.to_owned(),
                 node_id: node.id,
                 rank: upgrade_rank,
                 version,

@@ -38,6 +38,9 @@ use self::trial::{Trial, TrialStore};
 use super::run_on_blocking_pool;
 use crate::installation::{self, BINARY_BYTES_MAX};
 
+/// The agents of all releases receive a new binary under this name, and run it with `--version` before they install it.
+pub const STAGED_BINARY_NAME: &str = ".skep.upgrade";
+
 /// A sender of the new binary that stalls for this long is dropped, so that the upgrade can be run again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a program may take to start, to print its version, or to exit.
@@ -159,7 +162,7 @@ impl Upgrader for AgentBinary {
         if binaries::is_packaged(&path) {
             return Err(ExecutorError::Fatal(format!("a package owns {}: upgrade it with apt or dnf", path.display())));
         }
-        let staged_file = StagedFile::sibling_of(&path, ".skep.upgrade").map_err(to_executor_error)?;
+        let staged_file = StagedFile::sibling_of(&path, STAGED_BINARY_NAME).map_err(to_executor_error)?;
         let receive_result = receive_binary_file(&staged_file.0, content).await;
         let actual_sha256 = receive_result.map_err(Error::file("write", &staged_file.0)).map_err(to_executor_error)?;
         if actual_sha256 != sha256 {

@@ -114,6 +114,30 @@ fn swarm_upgrade_names_an_old_worker_and_changes_no_binary() {
 }
 
 #[test]
+fn swarm_upgrade_of_an_old_release_is_refused_and_changes_no_binary() {
+    for old in [FOURTH, THIRD] {
+        let (hosts, lab) = installed_lab(&[old, old]);
+        swarm::form(&lab, 1);
+        assert_refused(swarm_upgrade(&lab, lab.node(1), &[]), &["node2"]);
+        hosts.iter().for_each(|host| assert_runs(old, host));
+    }
+}
+
+#[test]
+fn manager_that_is_downgraded_too_late_counts_towards_no_majority() {
+    let lab = Lab::new(3).unwrap();
+    swarm::form(&lab, 3);
+    let [one, two, three] = [1, 2, 3].map(|number| lab.node(number));
+    assert_eq!(swarm::wait_leader(&lab).name, one.name);
+    two.stop_agent();
+    running(PREVIOUS, two).start_agent().unwrap();
+    skep(one, "node update --label-add majority=yes node1").ok();
+    three.stop_agent();
+    let write = one.spawn(&["node", "update", "--label-add", "majority=no", "node1"]).unwrap();
+    write.finish(LIMIT).unwrap().fails_saying(1, &["managers"]);
+}
+
+#[test]
 fn swarm_upgrade_names_a_container_with_an_old_shim_and_works_after_its_restart() {
     let (hosts, lab) = installed_lab(&[PREVIOUS, THIRD]);
     let (client, worker) = (&hosts[0].node, lab.node(2));
