@@ -217,11 +217,13 @@ async fn register_and_run_session(
 
 /// Refuses managers that are too old. This comes before the registration, because they would assign tasks to a registered node.
 async fn check_managers(config: &AgentConfig, channel: Channel) -> Result<(), SessionError> {
-    let check = async {
-        let response = CaClient::new(channel.clone()).get_root_ca(GetRootCaRequest {}).await?;
-        Ok(tonic::Response::new(version::check_managers(response.get_ref(), channel).await))
-    };
-    call_with_timeout(config, "the check of its release", check).await?.map_err(SessionError::TooOld)
+    let mut client = CaClient::new(channel.clone());
+    let response =
+        call_with_timeout(config, "the check of its release", client.get_root_ca(GetRootCaRequest {})).await?;
+    // The rest of the check may wait for a leader. If there is none, the registration fails and says why.
+    let limit = config.timing.scaled_millis(RESPONSE_TIMEOUT_MS);
+    let check = crate::liveness::waiting("a response of the leader", version::check_managers(&response, channel));
+    config.env.clock.timeout(limit, check).await.unwrap_or(Ok(())).map_err(SessionError::TooOld)
 }
 
 /// Cancel-safe: polling a stream consumes a message only when it returns that message.
