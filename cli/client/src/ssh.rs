@@ -69,7 +69,8 @@ impl Ssh {
             Some(255) | None => "ssh cannot connect or log in",
             Some(127) => "skep is not installed there: it is not in PATH, /usr/local/bin or /usr/bin",
             Some(_) =>
-                "`skep remote` did not start: log in as root, or allow the account to run it with sudo and no password",
+                "`skep remote` did not start: upgrade skep there if it lacks that command. Otherwise log in as root, or \
+                 allow the account to run it with sudo and no password",
         })
     }
 

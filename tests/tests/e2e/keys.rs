@@ -46,7 +46,12 @@ fn autolocked_manager_requires_unlock_key_after_restart() {
         node.skep(args).fails_saying(1, &[locked]);
     }
     unlock(&lab, node, "SWMKEY-1-wrong").fails_saying(1, &["swarm could not be unlocked: invalid key provided"]);
-    assert_eq!(unlock(&lab, node, &key).ok(), "");
+    // As PowerShell saves it.
+    let file = lab.directory().join("utf-16");
+    let text = format!("\u{feff}{key}\r\n");
+    std::fs::write(&file, Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
+    let unlocking = program::start(node.command(&["swarm", "unlock"]).stdin(File::open(&file).unwrap())).unwrap();
+    assert_eq!(unlocking.finish(std::time::Duration::from_secs(60)).unwrap().ok(), "");
     wait_status(node, &node.name, "Ready");
 
     // A key typed at a terminal is not echoed.

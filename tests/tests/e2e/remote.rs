@@ -232,7 +232,7 @@ fn ssh_remote_uses_first_working_manager_and_reports_failed_hosts() {
     host.sh("umount -l /usr/local/bin/skep; rm /usr/local/bin/skep").ok();
     it.sh("$skep node ls").fails_saying(1, &["not installed", "/usr/local/bin"]);
     program::script(&host.path("/usr/local/bin/skep"), "echo skep: unknown command: skep $1 >&2; exit 1").unwrap();
-    it.sh("$skep node ls").fails_saying(1, &["skep 0.2.0 or earlier"]);
+    it.sh("$skep node ls").fails_saying(1, &["unknown command: skep remote", "upgrade skep there"]);
 }
 
 mod extended {

@@ -30,7 +30,8 @@ pub(super) fn read_unlock_key() -> Result<String> {
     }
     let mut line = Vec::new();
     stdin.lock().take(KEY_LINE_BYTES_MAX).read_until(b'\n', &mut line).context("cannot read the unlock key")?;
-    Ok(input::decode(&line).context("cannot read the unlock key")?.trim().to_owned())
+    // A key is ASCII. In UTF-16, the line ends in the middle of its newline.
+    Ok(input::decode_lossy(&line).0.trim_matches(|it: char| !it.is_ascii_graphic()).to_owned())
 }
 
 pub(super) fn show_or_rotate_unlock_key(node: &Node, args: &UnlockKey) -> Result<i32> {

@@ -1,4 +1,4 @@
-//! Simulation tests of restores, of restored swarms, and of swarms with nodes of release 0.2.0.
+//! Simulation tests of restores and of restored swarms.
 
 use tonic::Request;
 
@@ -27,7 +27,7 @@ fn volume_restore_stops_task_once_to_restore_all_volumes_backed_up_together() {
     assert!(part.items.len() == 1 && part.notes.concat().contains("volume wal is not restored"));
     assert_eq!(site.world.view.version(), version);
 
-    site.run(restore_request("", "").restore.unwrap()).unwrap();
+    site.restore(restore_request("", "")).unwrap();
     let installed = &site.steps(VolumeAction::Install)[0].details.as_ref().unwrap().items;
     assert_eq!((installed, installed.len(), planned.slots.concat().as_str()), (&planned.items, 2, "s.1"));
     assert_eq!((site.world.view.tasks().len(), site.world.up("s").len()), (2, 1));
