@@ -27,7 +27,7 @@ pub use convert::task_to_container::task_container_labels;
 pub use convert::template::{TEMPLATE_LOOKUPS, TemplateContext};
 pub use convert::validate_task::validate_container_spec;
 pub use executor::upgrade::watchdog::run_process as run_upgrade_watchdog;
-pub use executor::upgrade::{AgentBinary, STAGED_BINARY_NAME, cancel_upgrade_rollback};
+pub use executor::upgrade::{AgentBinary, cancel_upgrade_rollback, check_installing_agent};
 pub use executor::{EngineHooks, NodeExecutor, PullMetrics, Registries};
 pub use images::{ImageGcPolicy, ServiceImages};
 

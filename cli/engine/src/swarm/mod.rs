@@ -41,8 +41,8 @@ use crate::docker::network::Network;
 use crate::docker::swarm::{ExternalCa, ProxyConfig};
 use crate::error::{Error, Result};
 pub use join::Founded;
+pub use skep_worker::check_installing_agent;
 pub use start::AgentProgram;
-pub use too_old::check_installing_agent;
 
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;

@@ -1,8 +1,6 @@
 //! The refusal of nodes and running containers that are older than the previous release. The installer, `swarm upgrade` and the agent
 //! check this before they change anything.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use skep_cluster::api::ListNodesRequest;
@@ -18,25 +16,6 @@ use crate::error::{Error, Result};
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) const RESTART_CONTAINERS: &str =
     "restart them with `skep restart`, or replace a service's tasks with `skep service update --force`";
-
-/// Refuses the agent that is about to install this binary, if it is too old. Its own `swarm upgrade` does not know that, and this is the
-/// last moment at which the old binary is still in place. `program` is the name under which this process was started.
-///
-/// # Errors
-/// This is a staged binary, and its parent process runs a release that is too old.
-pub fn check_installing_agent(program: &Path) -> Result<()> {
-    if !program.ends_with(skep_worker::STAGED_BINARY_NAME) {
-        return Ok(());
-    }
-    let agent = format!("/proc/{}/exe", std::os::unix::process::parent_id());
-    let output = Command::new(&agent).arg("--version").output().map_err(Error::file("run", Path::new(&agent)))?;
-    match String::from_utf8_lossy(&output.stdout).strip_prefix("skep version ") {
-        Some(agent_version) if release::series(agent_version) < release::series(release::PREVIOUS) => {
-            Err(version::refusal("this node runs").into())
-        }
-        _ => Ok(()),
-    }
-}
 
 impl Engine {
     /// Checks that this release works with what runs on this host, and on a manager with the swarm's nodes.

@@ -26,7 +26,7 @@ use skep_cluster::api::BinaryStatus;
 use skep_cluster::executor::{ExecutorError, Rollback, Upgrader};
 use skep_cluster::node::Vitals;
 use skep_common::ErrorKind;
-use skep_common::procfs;
+use skep_common::{procfs, release};
 use skep_runtime::Roots;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
@@ -39,7 +39,7 @@ use super::run_on_blocking_pool;
 use crate::installation::{self, BINARY_BYTES_MAX};
 
 /// The agents of all releases receive a new binary under this name, and run it with `--version` before they install it.
-pub const STAGED_BINARY_NAME: &str = ".skep.upgrade";
+const STAGED_BINARY_NAME: &str = ".skep.upgrade";
 
 /// A sender of the new binary that stalls for this long is dropped, so that the upgrade can be run again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -190,6 +190,24 @@ impl Upgrader for AgentBinary {
         })
         .await
     }
+}
+
+/// Refuses the agent that is about to install this binary, if it is too old. Its own `swarm upgrade` does not know that, and this is the
+/// last moment at which the old binary is still in place. `name` is the name under which this process was started.
+///
+/// # Errors
+/// This is a staged binary, and its parent process runs a release that is too old.
+pub fn check_installing_agent(name: &Path) -> Result<()> {
+    if !name.ends_with(STAGED_BINARY_NAME) {
+        return Ok(());
+    }
+    let agent = PathBuf::from(format!("/proc/{}/exe", std::os::unix::process::parent_id()));
+    let output = program::run(&agent, &["--version"], PROGRAM_TIMEOUT)?;
+    let version = output.split_whitespace().nth(2).unwrap_or_default();
+    if release::series(version) < release::series(release::PREVIOUS) {
+        return Err(skep_cluster::version::refusal("this node runs").into());
+    }
+    Ok(())
 }
 
 fn require_runnable(binary: &Path) -> Result<()> {
