@@ -18,9 +18,11 @@ use crate::streams::control::{self, HOLD_TRACKED, Request, kind};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps a container frozen. The container is thawed when this is dropped.
+/// Keeps a container frozen. Dropping it returns once the shim has thawed the container and recorded that.
 #[derive(Debug)]
 pub(crate) struct Hold {
+    runtime: Runtime,
+    container_id: String,
     stream: UnixStream,
     /// Whether the container's shim will notify this process when the container is thawed. False if the user had already
     /// paused the container.
@@ -37,13 +39,24 @@ impl Runtime {
         send_request_on(&mut stream, container_id, &Request::Hold)?;
         let keepalive_guard =
             spawn_keepalives(&stream, max_duration).map_err(Error::syscall_error("start a thread"))?;
-        let mut freeze_guard = Hold { stream, is_tracked: false, _keepalives: keepalive_guard };
+        let mut freeze_guard = Hold {
+            runtime: self.clone(),
+            container_id: container_id.to_owned(),
+            stream,
+            is_tracked: false,
+            _keepalives: keepalive_guard,
+        };
         freeze_guard.is_tracked = self.read_shim_response(container_id, &mut freeze_guard.stream)? == HOLD_TRACKED;
         Ok(freeze_guard)
     }
 }
 
 impl Hold {
+    /// Tells the shim to thaw the container, and does not wait for it.
+    pub(crate) fn release(&self) {
+        release(&self.stream);
+    }
+
     /// Whether the container has certainly not run since it was frozen.
     pub(crate) fn is_intact(&self) -> bool {
         self.is_tracked && self.next_frame_kind() == Err(Errno::EAGAIN)
@@ -62,7 +75,11 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        release(&self.stream);
+        self.release();
+        // The shim responds to a later request only after it has handled the release. A shim that has exited holds nothing frozen.
+        if self.is_tracked {
+            self.runtime.query_shim(&self.container_id, &Request::Reload).ok();
+        }
     }
 }
 

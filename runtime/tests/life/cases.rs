@@ -348,8 +348,7 @@ impl Write for Waits {
 fn container_stays_frozen_until_last_hold_is_released(node: &Node) {
     let id = node.run(&node.config(&["sleep", "1000"]));
     assert_eq!(node.exec(&id, &["touch", "/tmp/changed"]).status.code(), Some(0));
-    // The shim processes released holds before it responds to any other request.
-    let status = || node.runtime.lease(&id, None).map(|()| node.state(&id).status).unwrap();
+    let status = || node.state(&id).status;
     std::thread::scope(|scope| {
         let start_packing = || {
             let (archive, written) = sync_channel(0);
@@ -365,6 +364,11 @@ fn container_stays_frozen_until_last_hold_is_released(node: &Node) {
             assert_eq!(status(), expected);
         }
     });
+    // A backup runs its post-hook as soon as it has released the hold.
+    for _ in 0..20 {
+        node.runtime.pack_changes(&id, true, &mut std::io::sink()).unwrap();
+        assert_eq!(status(), Status::Running);
+    }
     // Releasing a hold does not undo the user's pause.
     node.runtime.pause(&id).unwrap();
     node.runtime.pack_changes(&id, true, &mut std::io::sink()).unwrap();

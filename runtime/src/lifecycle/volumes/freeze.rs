@@ -41,6 +41,13 @@ impl FrozenVolume {
     }
 }
 
+impl Drop for FrozenVolume {
+    fn drop(&mut self) {
+        // Each hold waits for its shim when it is dropped, and a slow shim must not keep the other containers frozen.
+        self.holds.iter().for_each(Hold::release);
+    }
+}
+
 impl Runtime {
     /// Freezes the writers of volumes. `None` if one is starting or exiting, or another freeze is in progress: try again shortly. The
     /// writers are thawed after `limit`, whatever the caller does.
