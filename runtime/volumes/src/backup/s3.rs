@@ -181,6 +181,15 @@ impl S3Store {
     }
 }
 
+/// Gives a listing the only XML namespace that rusty-s3 accepts. Google Cloud Storage sends another, and some servers send none.
+fn with_amazon_namespace(listing: &[u8]) -> String {
+    let text = String::from_utf8_lossy(listing);
+    let Some((_, root)) = text.split_once("<ListBucketResult") else { return text.into_owned() };
+    let (attributes, content) = root.split_once('>').unwrap_or_default();
+    let end = if attributes.ends_with('/') { "/>" } else { ">" };
+    format!(r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/"{end}{content}"#)
+}
+
 impl Store for S3Store {
     fn url(&self) -> &str {
         &self.url
@@ -214,7 +223,7 @@ impl Store for S3Store {
         while seen_tokens.insert(token.clone()) {
             let body = self.check_response("list", self.request_page(directory, token.as_deref())?)?;
             let listing_page =
-                ListObjectsV2::parse_response(&String::from_utf8_lossy(&body)).map_err(|_| invalid_listing_error())?;
+                ListObjectsV2::parse_response(&with_amazon_namespace(&body)).map_err(|_| invalid_listing_error())?;
             for object in listing_page.contents {
                 let name = object.key.strip_prefix(&self.prefix);
                 let Some(id) = name.and_then(|name| parse_object_name(directory, name)) else { continue };
@@ -350,6 +359,18 @@ mod tests {
                 assert!(result.unwrap_err().to_string().contains(expected), "{code}");
             }
         }
+    }
+
+    #[test]
+    fn s3_listing_may_have_any_xml_namespace() {
+        let count = |body: String| scripted_store(vec![(200, body)]).list(FileType::Key).map(|keys| keys.len()).ok();
+        let object = format!("<Contents><Key>keys/{}</Key><Size>1</Size></Contents>", "a".repeat(64));
+        for namespace in ["", " xmlns='http://doc.s3.amazonaws.com/2006-03-01'"] {
+            let root = format!("<?xml version='1.0' encoding='UTF-8'?><ListBucketResult{namespace}");
+            assert_eq!(count(format!("{root}>{object}</ListBucketResult>")), Some(1), "{namespace}");
+            assert_eq!(count(format!("{root}/>")), Some(0), "{namespace}");
+        }
+        assert_eq!(count("<html></html>".into()), None);
     }
 
     #[test]
