@@ -15,7 +15,7 @@ use crate::api::{
     VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
 };
 use crate::error::Error;
-use crate::model::{Blob, Node, blob_references};
+use crate::model::{Blob, Mode, Node, blob_references};
 use crate::store::{View, update};
 
 /// For this long after a restore, scheduled backups of the volume remove no snapshot, because the operator may need another attempt.
@@ -206,6 +206,11 @@ pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: Volum
         write_refusal(view, operation).map_or(Ok(()), |reason| Err(Error::conflict(reason)))?;
         volume_step.repository = Some(repository_access(view, find_target(view, operation.target())?)?);
     }
+    if has_no_replica_on_source(view, operation) {
+        for policy in volume_step.operation.iter_mut().flat_map(|operation| &mut operation.backup) {
+            (policy.pre_hook, policy.post_hook) = (Vec::new(), Vec::new());
+        }
+    }
     let is_in_recovery = || {
         let age_ns = last_restore_ns(view, operation).map(|restored_ns| operation.started_ns.abs_diff(restored_ns));
         operation.is_recurring() && age_ns.is_some_and(|age_ns| age_ns < RECOVERY_NS)
@@ -245,6 +250,16 @@ pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: Volum
         _ => {}
     }
     Ok(volume_step)
+}
+
+/// Whether all replicas of the operation's service, if it has any, are on other nodes. Its hooks then have nothing to prepare. A replica
+/// that merely fails to run does not count, so that a backup without its dump is not mistaken for a good one.
+fn has_no_replica_on_source(view: &View, operation: &VolumeOperation) -> bool {
+    view.existing_service(&operation.service).is_some_and(|service| {
+        let tasks = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run() && task.is_on_its_node());
+        let elsewhere = tasks.filter(|task| task.node_id != operation.source.as_str()).unique_by(|task| task.slot);
+        service.spec.mode == Mode::Replicated(elsewhere.count() as u64)
+    })
 }
 
 fn image_with_login(view: &View, container: &ContainerSpec) -> (String, String) {

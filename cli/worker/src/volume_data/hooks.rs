@@ -54,7 +54,7 @@ impl HookTarget<'_> {
                 Some(user) => return Ok(user.record.id),
                 None if has_timed_out => {
                     return Err(Error::conflict(format!(
-                        "no running container for the backup hooks of volume {volume}: start or unpause it, or back up without hooks"
+                        "no running container for the backup hooks of volume {volume}: start or unpause it"
                     )));
                 }
                 None => std::thread::sleep(POLL_INTERVAL),

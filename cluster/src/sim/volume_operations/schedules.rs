@@ -187,6 +187,20 @@ fn backup_status_stays_failed_after_manual_backup_with_other_hook_or_consistency
 }
 
 #[test]
+fn backup_of_a_service_without_replicas_runs_no_hooks() {
+    let mut spec = database(1, &["data"]);
+    (spec.backups[0].pre_hook, spec.backups[0].post_hook) = (vec!["dump".into()], vec!["clean".into()]);
+    let mut site = Site::new(spec);
+    for (replicas, hooks) in [(1, 2), (0, 0)] {
+        site.world.update_service("s", |spec| spec.mode = crate::model::Mode::Replicated(replicas)).unwrap();
+        site.run_after(0);
+        assert_eq!(site.back_up_by_hand().unwrap().phase(), VolumePhase::Complete);
+        let sent = site.backups().pop().unwrap().backup.clone().unwrap();
+        assert_eq!(sent.pre_hook.len() + sent.post_hook.len(), hooks, "{replicas} replicas");
+    }
+}
+
+#[test]
 fn missed_backup_with_a_pre_hook_is_not_made_up_after_a_restore() {
     let mut spec = database(1, &["data"]);
     spec.backups[0].pre_hook = vec!["dump".into()];
