@@ -15,11 +15,11 @@ use crate::engine::Engine;
 use crate::error::Result;
 
 impl Engine {
-    /// Writes a volume's files as a tar archive. Returns a warning for each running container that can write to it.
+    /// Writes a volume's files as a tar archive. Running containers that can write to it are paused while it is copied.
     ///
     /// # Errors
     /// The volume does not exist or is backed by its own mount, or reading or writing fails.
-    pub fn export_volume(&self, name: &str, output: impl Write) -> Result<Vec<String>> {
+    pub fn export_volume(&self, name: &str, output: impl Write) -> Result<()> {
         volume_data::export_volume(&self.runtime()?, name, output)
     }
 

@@ -401,6 +401,21 @@ fn volume_backup_does_not_follow_directory_swapped_for_symlink() {
 }
 
 #[test]
+fn export_of_a_volume_in_use_has_the_files_of_one_instant() {
+    let lab = Lab::new(1).unwrap();
+    let (node, archive) = (lab.node(1), lab.directory().join("data.tar").display().to_string());
+    let count = "cd /data; while :; do echo >>a; echo >>z; usleep 1000; done";
+    node.skep(&["run", "-d", "--init", "--network", "none", "-v", "data:/data", "busybox", "sh", "-c", count]).ok();
+    write_random(&path(node, "data").join("middle"), 32).unwrap();
+    wait_until(LIMIT, "the writer", || path(node, "data").join("z").exists().then_some(()).ok_or(String::new()));
+    skep(node, &format!("volume export data -o {archive}")).ok();
+    skep(node, &format!("volume import copy {archive}")).ok();
+    let [a, z] = ["a", "z"].map(|name| fs::metadata(path(node, "copy").join(name)).unwrap().len());
+    assert!(a == z || a == z + 1, "{a} and {z}");
+    assert_eq!(skep(node, "ps --format {{.State}}").ok(), "running");
+}
+
+#[test]
 fn killing_agent_during_backup_freeze_thaws_task() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));

@@ -12,8 +12,7 @@ use crate::format::{archive, output};
 pub(super) fn export_volume(node: &Node, args: &Export) -> Result<i32> {
     let output = args.output.as_deref().filter(|path| *path != "-");
     archive::write_to_file_or_stdout(output, "export volume", |file| {
-        node.engine().export_volume(&args.volume, file)?.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        Ok(())
+        Ok(node.engine().export_volume(&args.volume, file)?)
     })?;
     Ok(0)
 }

@@ -18,6 +18,7 @@ use skep_runtime::{Runtime, Volumes};
 use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};
 
 use super::backup::Backup;
+use super::clone::{VolumeCloner, copy_paused};
 use super::hooks::HookTarget;
 use super::last_backups::LastBackups;
 use super::repository::{Listing, RepositoryClient};
@@ -128,16 +129,18 @@ fn choose_items(
     Ok((selected_snapshots.entries.into_iter().map(to_item).collect(), selected_snapshots.notes))
 }
 
-/// Writes a volume's files as a tar archive. Returns a warning for each running container that can write to it.
-pub fn export_volume(runtime: &Runtime, name: &str, output: impl Write) -> Result<Vec<String>> {
+/// Writes a volume's files, as they were at one instant, as a tar archive.
+pub fn export_volume(runtime: &Runtime, name: &str, output: impl Write) -> Result<()> {
     let volumes = runtime.volumes();
     let _pin = volumes.pin(name)?;
-    let writing_containers = volumes.users(name)?.into_iter().filter(|user| user.is_active && user.can_write);
-    export_tree(&volumes.data(name), output).map_err(from_volumes_error)?;
-    let format_warning = |container: String| {
-        format!("running container {container} can write to volume {name}: stop it for a consistent archive")
-    };
-    Ok(writing_containers.map(|user| format_warning(user.record.name)).collect())
+    if let Ok(_no_writers) = volumes.exclude_writers(name) {
+        return export_tree(&volumes.data(name), output).map_err(from_volumes_error);
+    }
+    let (operation, progress) = (volumes.start_local_operation()?, &Progress::default());
+    let cloner = VolumeCloner { runtime, volume: name, staging: operation.staging(name)?, progress };
+    copy_paused(std::slice::from_ref(&cloner))
+        .map_err(|error| error.because(format!("stop the containers that write to volume {name} to export it")))?;
+    export_tree(&cloner.staging.data(), output).map_err(from_volumes_error)
 }
 
 /// Creates a volume from a tar archive, completely or not at all. Returns a note on where replaced files were kept, or "".
