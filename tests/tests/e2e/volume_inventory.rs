@@ -221,7 +221,7 @@ fn anonymous_volume_of_a_task_with_affinity_is_a_warning_and_a_problem() {
 }
 
 #[test]
-fn restored_volume_keeps_its_labels_and_stack_rm_names_one_that_it_keeps() {
+fn restored_volume_keeps_its_labels_and_goes_with_the_stack_that_declares_it() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -235,10 +235,11 @@ fn restored_volume_keeps_its_labels_and_stack_rm_names_one_that_it_keeps() {
     skep(node, "volume restore shop_data --target offsite --as preview_data").ok();
     assert_eq!(labels("preview_data"), r#"{"team":"shop"}"#);
     deploy(node, "--atomic", "preview", &stack_with(&["db"])).ok();
-    assert_warns(&skep(node, "stack rm --volumes --force preview"), &["preview_data", "the stack did not create it"]);
+    skep(node, "stack rm --volumes --force preview").ok();
+    assert_eq!(names(node), ["shop_data"]);
 
     skep(node, "stack rm --volumes --force shop").ok();
-    assert_eq!(names(node), ["preview_data"]);
+    assert!(names(node).is_empty());
     skep(node, &repository.local("volume restore shop_data")).ok();
     assert_eq!((labels("shop_data"), read(node, "shop_data")), (original, "orders".to_owned()));
 }

@@ -1,19 +1,23 @@
 //! `stack rm --volumes`: finds and removes a stack's volumes on all nodes.
 //!
 //! A volume belongs to the stack named in its label, regardless of the volume's name. So it can still be found after the stack is removed.
+//! One without such a label, as from `volume restore --as`, belongs to the stack that declares and uses it.
 
 use futures::stream::{self, StreamExt};
 use skep_cluster::api::{
     ListExternalVolumesRequest, ListServicesRequest, ListVolumesRequest, ListVolumesResponse, VolumePhase, VolumeStatus,
 };
 use skep_cluster::one_off;
+use skep_worker::volume_data::OWNER_LABELS;
 
 use super::state::belongs_to_stack;
 use super::{check_name, stack_filters};
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
 use crate::docker::service::ServiceSpec;
+use crate::docker::volume::Volume;
 use crate::error::{Error, Result};
+use crate::filters::Filters;
 
 /// How many volumes are removed at a time.
 const CONCURRENCY: usize = 8;
@@ -32,7 +36,14 @@ pub struct StackVolume {
     created_at: String,
 }
 
-/// The volumes that stacks have created.
+impl StackVolume {
+    fn new(Volume { name, usage_data, created_at, .. }: Volume, node_id: &str, hostname: &str) -> Self {
+        let size = usage_data.and_then(|usage| u64::try_from(usage.size).ok());
+        Self { name, node: hostname.to_owned(), size, node_id: node_id.to_owned(), created_at }
+    }
+}
+
+/// The volumes that belong to stacks.
 #[derive(Debug, Default)]
 pub struct StackVolumes {
     /// The volumes to remove with the stacks, by node.
@@ -61,25 +72,17 @@ impl Swarm {
     pub async fn list_stack_volumes(&self, stacks: &[String]) -> Result<StackVolumes> {
         let (usage, mut stack_volumes) = (self.fetch_volume_usage().await?, StackVolumes::default());
         let external_volumes = self.client().list_external_volumes(ListExternalVolumesRequest {}).await?.names;
-        let mut silent_nodes = Vec::new();
         for stack in stacks {
             check_name(stack)?;
             for node in self.volume_usage_of_all_nodes(&stack_filters(stack)).await? {
                 let volumes = node.result.unwrap_or_else(|error| {
-                    silent_nodes.push(node.node_id.clone());
                     stack_volumes
                         .failures
                         .push(error.because(format!("volumes of {stack} may remain on {}", node.hostname)));
                     Vec::new()
                 });
                 for volume in volumes {
-                    let volume = StackVolume {
-                        name: volume.name,
-                        node: node.hostname.clone(),
-                        size: volume.usage_data.and_then(|usage| u64::try_from(usage.size).ok()),
-                        node_id: node.node_id.clone(),
-                        created_at: volume.created_at,
-                    };
+                    let volume = StackVolume::new(volume, &node.node_id, &node.hostname);
                     let reason = usage.reason_to_keep(&volume, stacks);
                     match reason.or_else(|| usage.former_external_use(&volume, &external_volumes)) {
                         Some(reason) => stack_volumes.kept.push((volume, reason)),
@@ -88,10 +91,20 @@ impl Swarm {
                 }
             }
         }
-        for volume in usage.declared_volumes(stacks) {
-            if !stack_volumes.has_listed(&volume) && !silent_nodes.contains(&volume.node_id) {
-                let reason = "the stack did not create it, so the next deploy starts on its data: use `skep volume rm` on its node";
-                stack_volumes.kept.push((volume, reason.to_owned()));
+        let (mut declared, mut filters) = (usage.declared_volumes(stacks), Filters::default());
+        declared.retain(|volume| !stack_volumes.has_listed(volume));
+        declared.iter().for_each(|volume| filters.add("name", format!("^{}$", volume.name)));
+        let nodes = if declared.is_empty() { Vec::new() } else { self.volume_usage_of_all_nodes(&filters).await? };
+        for node in nodes {
+            let is_declared = |name: &str| declared.iter().any(|it| it.name == name && it.node_id == node.node_id);
+            for volume in node.result.into_iter().flatten().filter(|volume| is_declared(&volume.name)) {
+                let owner = OWNER_LABELS.iter().find_map(|label| volume.labels.as_ref()?.get(*label));
+                let reason = owner.map(|owner| format!("{owner} has created it: use `skep volume rm` on its node"));
+                let volume = StackVolume::new(volume, &node.node_id, &node.hostname);
+                match reason.or_else(|| usage.reason_to_keep(&volume, stacks)) {
+                    Some(reason) => stack_volumes.kept.push((volume, reason)),
+                    None => stack_volumes.removable.push(volume),
+                }
             }
         }
         Ok(stack_volumes)

@@ -32,7 +32,7 @@ pub use helper::run_helper;
 pub use marks::{await_kept_volumes, reason_to_keep};
 
 /// The labels that name the stack or the Compose project to which a volume belongs.
-pub(crate) const OWNER_LABELS: [&str; 2] = ["com.docker.stack.namespace", "com.docker.compose.project"];
+pub const OWNER_LABELS: [&str; 2] = ["com.docker.stack.namespace", "com.docker.compose.project"];
 
 pub(crate) fn from_volumes_error(error: skep_volumes::Error) -> Error {
     to_error(error.to_string(), error.is_retryable())
