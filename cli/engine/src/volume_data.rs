@@ -98,10 +98,10 @@ impl Engine {
         volume_data::remove_backups(&self.runtime()?, repository, removal)
     }
 
-    /// Marks the data that no snapshot needs, and deletes what was marked a day ago.
+    /// Deletes the data that no snapshot needs.
     ///
     /// # Errors
-    /// The repository is damaged or cannot be written.
+    /// The repository is damaged or cannot be written, or another process is writing to it.
     pub fn prune_backups(&self, repository: &RepositoryFiles) -> Result<()> {
         volume_data::prune_backups(repository)
     }

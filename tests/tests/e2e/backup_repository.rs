@@ -206,6 +206,24 @@ fn backup_rm_deletes_all_volumes_of_a_backup_and_needs_force_for_newest_intact_o
 }
 
 #[test]
+fn backup_rm_and_prune_free_a_full_disk_at_once() {
+    let host = Host::new();
+    tool(&["mount", "--mkdir", "-t", "tmpfs", "-o", "size=16m", "full", &host.url]).unwrap();
+    write_random(&host.volume.join("first"), 6).unwrap();
+    let old = host.skep(BACKUP).ok();
+    write_random(&host.volume.join("first"), 1).unwrap();
+    host.skep(BACKUP).ok();
+    write_random(&PathBuf::from(&host.url).join("filler"), 16).unwrap_err();
+    write_random(&host.volume.join("second"), 3).unwrap();
+    host.skep(BACKUP).fails_saying(1, &["space"]);
+    host.skep(&format!("backup rm {old}")).ok();
+    host.skep("backup prune").ok();
+    assert_eq!(host.stored_mib(), 1);
+    host.assert_new_backup_restores();
+    host.restic("check --read-data");
+}
+
+#[test]
 fn backup_through_a_symbolic_link_is_refused() {
     let host = Host::new();
     host.skep(BACKUP).ok();

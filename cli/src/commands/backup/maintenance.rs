@@ -60,7 +60,7 @@ fn print_report(report: &CheckReport, has_read_data: bool) -> Result<()> {
 }
 
 pub(super) fn prune_repository(node: &Node, args: Maintenance) -> Result<i32> {
-    const PRUNED: &str = "Pruned. One prune marks unreferenced data that is a day old, and one a day later deletes it.";
+    const PRUNED: &str = "Pruned. Unreferenced data is deleted, unless a snapshot is damaged.";
     if let Some(files) = local_repository(args.target.as_deref(), &args.repository, &args.operation)? {
         node.engine().prune_backups(&files)?;
         output::print_line(PRUNED)?;

@@ -293,9 +293,9 @@ pub fn remove_backups(
     Ok(removed_snapshots)
 }
 
-/// Marks the data that no snapshot needs, and deletes what was marked a day ago.
+/// Deletes the data that no snapshot needs.
 pub fn prune_backups(repository: &RepositoryFiles) -> Result<()> {
-    repository.open()?.prune()
+    repository.open()?.prune(false)
 }
 
 /// Downloads a snapshot of the swarm's state and its key to two new files, and returns which snapshot it chose.

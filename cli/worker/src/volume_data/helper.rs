@@ -35,6 +35,7 @@ pub(super) enum Request {
     Check(CheckOptions),
     RepairNoticedDamage,
     Prune,
+    PruneNow,
     PruneIfDue,
 }
 
@@ -137,6 +138,7 @@ fn execute(
         (Request::Remove { ids }, Some(repository)) => repository.remove_snapshots(&ids)?,
         (Request::Check(options), Some(repository)) => outcome.check = repository.check(&options, progress)?,
         (Request::RepairNoticedDamage, Some(repository)) => repository.repair_noticed_damage(progress)?,
+        (Request::PruneNow, Some(repository)) => repository.prune_now()?,
         (Request::PruneIfDue, Some(repository)) if !repository.is_prune_due()? => {}
         (Request::Prune | Request::PruneIfDue, Some(repository)) => repository.prune()?,
     }

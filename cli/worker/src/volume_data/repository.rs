@@ -209,8 +209,9 @@ impl RepositoryClient {
         self.call(&Request::PruneIfDue).map(drop)
     }
 
-    pub(crate) fn prune(&mut self) -> Result<()> {
-        self.call(&Request::Prune).map(drop)
+    /// A scheduled prune deletes data a day after it has marked it, so it can run beside anything. Any other frees the space at once.
+    pub(crate) fn prune(&mut self, is_scheduled: bool) -> Result<()> {
+        self.call(if is_scheduled { &Request::Prune } else { &Request::PruneNow }).map(drop)
     }
 
     fn call(&mut self, request: &Request) -> Result<Outcome> {

@@ -27,6 +27,8 @@ use crate::tree::inode::{Inode, open_directory, open_root};
 /// Objects are written here, and then renamed.
 const TEMPORARY_DIRECTORY: &str = "tmp";
 const TEMPORARY_PREFIX: &str = "skep-upload-";
+const RESERVE: &str = "tmp/reserve";
+const RESERVE_BYTES: usize = 4 << 20;
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
 
 pub(super) struct DirectoryStore {
@@ -157,6 +159,14 @@ impl Store for DirectoryStore {
 
     fn now(&self) -> Result<Timestamp> {
         self.with_temporary_file(|file| modified(&file.as_file().metadata()?))
+    }
+
+    fn set_reserve(&self, is_kept: bool) {
+        if !is_kept {
+            self.remove(RESERVE).ok();
+        } else if matches!(self.read(RESERVE, Some(0..1)), Ok(None)) {
+            self.write(RESERVE, &vec![0; RESERVE_BYTES].into()).ok();
+        }
     }
 
     fn remove_abandoned_writes(&self) -> Result<()> {

@@ -1,7 +1,7 @@
 //! restic's locks, which keep skep and restic from damaging each other's work.
 //!
 //! A writer holds a shared lock, and a prune or a repair an exclusive one. skep's own operations are safe beside each other, so they ignore each
-//! other's locks. The age of a lock is measured by the store's clock.
+//! other's locks, except in a prune without a delay. The age of a lock is measured by the store's clock.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -88,6 +88,18 @@ fn write_lock(backend: &Backend, kind: LockKind) -> Result<Id> {
 /// A lock that cannot be removed becomes stale.
 fn remove_lock(backend: &Backend, id: &Id) {
     backend.store.remove(&lock_name(id)).ok();
+}
+
+/// Fails if there is a current lock besides the caller's.
+pub(super) fn check_only_lock(backend: &Backend) -> Result<()> {
+    let (now, url) = (backend.store.now()?, backend.store.url());
+    let mut locks = backend.store.list_in(LOCKS)?;
+    locks.retain(|lock| lock.modified.is_none_or(|written| now.duration_since(written) <= STALE_AFTER));
+    (locks.len() <= 1).then_some(()).ok_or_else(|| {
+        Error::retryable(format!(
+            "another process is writing to the backup repository {url}: try again when it has finished, or 30 minutes after it was killed"
+        ))
+    })
 }
 
 /// Fails if restic holds a lock that conflicts. Removes the stale locks of killed skep processes, which would keep restic from running.

@@ -3,6 +3,7 @@
 //! A pack file is deleted only if two conditions hold. It was already marked for deletion when the snapshots were listed, and every blob in
 //! it that a snapshot needs has just been verified in an unmarked pack. The delay between marking and deletion protects running restores,
 //! concurrent prunes and backups that write no lock. The delay is measured only by the storage backend's clock.
+//! A prune that holds the only lock may skip it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use rustic_core::{FileType, Id};
 
 use super::backend::{Backend, map_in_parallel, restart_if_stale};
 use super::index::{Changes, Index, State};
-use super::locks::{LockKind, with_lock};
+use super::locks::{LockKind, check_only_lock, with_lock};
 use super::pack::{Blob, pack_size};
 use super::packer::{PACK_BLOBS, Packer};
 use super::repair::repair_index;
@@ -41,16 +42,26 @@ pub(super) fn is_due(backend: &Backend) -> Result<bool> {
     last_prune.map_or(Ok(true), |last_prune| Ok(backend.store.now()?.duration_since(last_prune).abs() >= DELAY))
 }
 
-pub(super) fn prune(backend: &Backend) -> Result<()> {
+/// When a prune deletes unreferenced packs.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Deletion {
+    Delayed,
+    Now,
+}
+
+pub(super) fn prune(backend: &Backend, deletion: Deletion) -> Result<()> {
     backend.check_deletable()?;
     // A store that refuses deletions fails here, before the prune has added anything to it.
     backend.store.remove(LAST_PRUNE)?;
     let progress = Progress::default();
     let mut inspector = Inspector::new(backend, &progress);
     with_lock(backend, LockKind::Exclusive, || {
-        // Repacking needs space, so it comes after the work that frees some.
-        if restart_if_stale(|| attempt(&mut inspector, true))? {
-            restart_if_stale(|| attempt(&mut inspector, false))?;
+        // Repacking needs space, so it comes after the work that frees some. Without a delay, each pass deletes what the last one marked.
+        let passes: &[bool] = if deletion == Deletion::Now { &[true, true, false, true] } else { &[true, false] };
+        for may_postpone in passes {
+            if !restart_if_stale(|| attempt(&mut inspector, *may_postpone, deletion))? {
+                break;
+            }
         }
         Ok(())
     })?;
@@ -58,16 +69,25 @@ pub(super) fn prune(backend: &Backend) -> Result<()> {
     backend.store.write(LAST_PRUNE, &backend.store.now()?.to_string().into())
 }
 
-/// Runs one prune attempt. Returns whether repacking was postponed.
-fn attempt(repository_inspector: &mut Inspector<'_>, may_postpone: bool) -> Result<bool> {
+/// Runs one prune attempt. Returns whether it has left work for another pass.
+fn attempt(repository_inspector: &mut Inspector<'_>, may_postpone: bool, deletion: Deletion) -> Result<bool> {
     let storage_backend = repository_inspector.backend;
     let (now, earlier_files) = (storage_backend.store.now()?, storage_backend.store.list_ids(FileType::Index)?);
+    // The marks in `earlier_files` precede this check. So a backup that was running then has ended, and a later one sees them.
+    if deletion == Deletion::Now {
+        check_only_lock(storage_backend)?;
+    }
     let mut repository_scan = repository_inspector.survey(storage_backend.read_snapshots(|_| true)?, |_| false)?;
     let are_earlier_files_present = earlier_files.iter().all(|id| repository_scan.blobs.index.files.contains_key(id));
-    if !are_earlier_files_present || repair_index(&repository_scan, repository_inspector.progress)? {
+    let may_have_later_marks =
+        deletion == Deletion::Now && repository_scan.blobs.index.files.len() > earlier_files.len();
+    if !are_earlier_files_present
+        || may_have_later_marks
+        || repair_index(&repository_scan, repository_inspector.progress)?
+    {
         return Err(storage_backend.changed());
     }
-    let prune_plan = Plan::new(&repository_scan, now, may_postpone);
+    let prune_plan = Plan::new(&repository_scan, now, may_postpone, deletion);
     // The next attempt repairs any damage that this inspection finds.
     if !repository_inspector.inspect(&mut repository_scan.blobs.index, &Vec::from_iter(prune_plan.relied_on))? {
         return Err(storage_backend.changed());
@@ -78,8 +98,9 @@ fn attempt(repository_inspector: &mut Inspector<'_>, may_postpone: bool) -> Resu
     })?;
     packer.finish()?;
     index.rewrite(&prune_plan.changes)?;
-    map_in_parallel(&prune_plan.deleted, |id| storage_backend.remove(FileType::Pack, id))
-        .map(|_| prune_plan.postpones_repacking)
+    map_in_parallel(&prune_plan.deleted, |id| storage_backend.remove(FileType::Pack, id))?;
+    let has_marked = prune_plan.changes.values().any(|state| *state == State::Marked);
+    Ok(prune_plan.postpones_repacking || deletion == Deletion::Now && has_marked)
 }
 
 #[derive(Default)]
@@ -93,13 +114,14 @@ struct Plan {
 }
 
 impl Plan {
-    fn new(repository_scan: &Survey<'_>, now: Timestamp, may_postpone: bool) -> Self {
+    fn new(repository_scan: &Survey<'_>, now: Timestamp, may_postpone: bool, deletion: Deletion) -> Self {
         let (index, mut prune_plan, mut used_packs) = (&repository_scan.blobs.index, Self::default(), Vec::new());
-        let deletion_delay = if repository_scan.damaged.is_empty() { DELAY } else { DELAY_WITH_DAMAGE };
+        let delay = if deletion == Deletion::Now { SignedDuration::MIN } else { DELAY };
+        let deletion_delay = if repository_scan.damaged.is_empty() { delay } else { DELAY_WITH_DAMAGE };
         prune_plan.merge_small_index_files(index);
         for (pack_index, pack) in index.packs.iter().enumerate() {
             // A young pack may belong to a running backup, which would have to start again.
-            let is_old = age(pack.object.and_then(|object| object.modified), now).abs() >= DELAY;
+            let is_old = age(pack.object.and_then(|object| object.modified), now).abs() >= delay;
             let mark_age = pack
                 .files
                 .iter()

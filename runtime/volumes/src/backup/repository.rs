@@ -16,6 +16,7 @@ use super::directory::DirectoryStore;
 use super::keys::unlock;
 use super::locks::{LockKind, with_lock};
 use super::order::{after_tag, expired, sort_as_saved};
+use super::prune::Deletion;
 use super::repair::repair_suspects;
 use super::restore::restore;
 use super::s3::S3Store;
@@ -136,7 +137,10 @@ impl Repository {
             self.backend.check_not_replaced()?;
             archive(&self.backend, &source, snapshot.clone()).map(summarize)
         };
-        with_lock(&self.backend, LockKind::Shared, || restart_if_stale(attempt))
+        with_lock(&self.backend, LockKind::Shared, || {
+            self.backend.store.set_reserve(true);
+            restart_if_stale(attempt)
+        })
     }
 
     /// Restores a snapshot, given its ID or a unique prefix, into the empty directory `target`. The files are verified and durable on
@@ -191,7 +195,7 @@ impl Repository {
     pub fn remove_snapshots(&self, ids: &[String]) -> Result<()> {
         let ids = parse_ids(ids)?;
         let remove = || ids.iter().try_for_each(|id| self.backend.remove(FileType::Snapshot, id));
-        if ids.is_empty() { Ok(()) } else { with_lock(&self.backend, LockKind::Shared, remove) }
+        if ids.is_empty() { Ok(()) } else { self.with_reserve(|| with_lock(&self.backend, LockKind::Shared, remove)) }
     }
 
     /// Looks for missing and damaged objects. Backups, prunes and other checks may run meanwhile.
@@ -232,7 +236,21 @@ impl Repository {
     /// # Errors
     /// Fails if the store cannot be read or written.
     pub fn prune(&self) -> Result<()> {
-        prune::prune(&self.backend)
+        self.with_reserve(|| prune::prune(&self.backend, Deletion::Delayed))
+    }
+
+    /// Like [`Self::prune`], but deletes unreferenced data at once, unless a snapshot is damaged.
+    ///
+    /// # Errors
+    /// As [`Self::prune`]. Also fails if another process holds a lock.
+    pub fn prune_now(&self) -> Result<()> {
+        self.with_reserve(|| prune::prune(&self.backend, Deletion::Now))
+    }
+
+    /// Lends the store's reserve to `work`, which frees space.
+    fn with_reserve(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.backend.store.set_reserve(false);
+        work().inspect(|()| self.backend.store.set_reserve(true))
     }
 
     /// Whether no prune has finished for a day, by the store's clock.

@@ -63,6 +63,9 @@ pub(super) trait Store: Send + Sync {
         Ok(())
     }
 
+    /// Sets aside or releases the space that locks and index files need to free a full store. A failure only leaves it without a reserve.
+    fn set_reserve(&self, _is_kept: bool) {}
+
     /// The error for damage that prevents unlocking the repository, which no check can repair.
     fn cannot_unlock(&self, reason: &str) -> Error {
         Error::new(format!(

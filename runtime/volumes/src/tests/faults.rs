@@ -415,6 +415,44 @@ fn backup_prune_loses_no_data_on_failure_or_concurrent_work() {
 }
 
 #[test]
+fn immediate_prune_frees_space_and_loses_no_data_beside_a_backup() {
+    let setup = Setup::new();
+    let snapshot = setup.leave_garbage();
+    let with_garbage = setup.server.bucket().clone();
+    setup.repository.prune_now().unwrap();
+    assert_eq!(setup.stored_files(), 1);
+    setup.assert_restores(&snapshot);
+
+    // The next backup needs the data that the prune wants to delete.
+    *setup.server.bucket() = with_garbage;
+    setup.fixture.write("b", 0, &noise(2, FILE_BYTES));
+    let back_up = |setup: &Setup| {
+        setup.back_up();
+        None
+    };
+    setup.interleave(back_up, || setup.repository.prune_now().unwrap(), || setup.assert_intact());
+    let prune = |setup: &Setup| {
+        setup.repository.prune_now().ok();
+        None
+    };
+    setup.interleave(prune, || drop(setup.back_up()), || setup.assert_intact());
+}
+
+#[test]
+fn immediate_prune_waits_for_the_lock_of_a_killed_backup_to_expire() {
+    let setup = Setup::new();
+    setup.repository.remove_snapshots(&[setup.back_up()]).unwrap();
+    setup.server.intercept(|request| (request.method == "DELETE").then(|| error(403, "AccessDenied")));
+    let snapshot = setup.back_up();
+    setup.server.intercept(|_| None);
+    setup.repository.remove_snapshots(&[snapshot]).unwrap();
+    assert_fails(setup.repository.prune_now(), "another process is writing");
+    setup.server.bucket().clock_offset += SignedDuration::from_mins(31);
+    setup.repository.prune_now().unwrap();
+    assert_eq!(setup.stored_files(), 0);
+}
+
+#[test]
 fn skep_prune_and_rustic_prune_delete_packs_marked_by_each_other() {
     let setup = Setup::new();
     setup.server.bucket().clock_offset = SignedDuration::from_hours(-48);

@@ -169,7 +169,7 @@ impl Step {
     }
 
     pub(super) fn prune(&self) -> Result<VolumeStepResult> {
-        self.repository()?.prune()?;
+        self.repository()?.prune(self.operation.is_recurring())?;
         Ok(VolumeStepResult::default())
     }
 
