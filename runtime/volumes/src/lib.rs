@@ -26,7 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 pub use archive::{export_tree, import_tree};
-pub use backup::{Access, CheckOptions, CheckReport, Listing, NewSnapshot, Repository, Retention, Snapshot};
+pub use backup::{
+    Access, CheckOptions, CheckReport, Listing, NewSnapshot, Repository, Retention, Snapshot, is_directory_hanging,
+};
 pub use error::{Error, Result};
 pub use sync::{clone_tree, receive_tree, send_tree};
 

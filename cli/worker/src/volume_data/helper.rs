@@ -88,9 +88,16 @@ fn serve(stdin: impl AsFd, environment: Environment) -> io::Result<()> {
             response_sender.send(response).ok();
         }
     })?;
+    // Once set, every request fails. Exiting would not tell the parent, because the hanging thread keeps the socket open.
+    let mut has_hung = false;
     for line in BufReader::new(&socket).lines() {
         request_sender.send(serde_json::from_str(&line?)?).map_err(|_| io::ErrorKind::BrokenPipe)?;
         let response = loop {
+            has_hung |= skep_volumes::is_directory_hanging();
+            if has_hung {
+                let message = "the file system of the backup repository does not respond: check its disk or its server";
+                break Response::Failed { message: message.to_owned(), is_retryable: false };
+            }
             let recv_result = response_rx.recv_timeout(PROGRESS_INTERVAL);
             send_message(&socket, &Response::Progress(bytes.load(Ordering::Relaxed)))?;
             if !matches!(recv_result, Err(RecvTimeoutError::Timeout)) {

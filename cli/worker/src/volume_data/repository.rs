@@ -6,8 +6,9 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use skep_base::error::{Error, Result};
@@ -18,6 +19,8 @@ use skep_volumes::{Access, CheckOptions, Pass, Progress, Snapshot};
 
 use super::helper::{HELPER_COMMAND, Outcome, PROGRESS_INTERVAL, Request, Response, send_message};
 use super::{check_not_cancelled, to_error};
+
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The snapshots that skep has saved, oldest first.
 pub(crate) struct Listing {
@@ -41,7 +44,8 @@ fn to_timestamp(time_ns: i64) -> Timestamp {
 
 /// An open backup repository. The helper process is killed when this is dropped, or when the thread that opened it ends.
 pub(crate) struct RepositoryClient {
-    helper: Child,
+    /// `None` once it was killed.
+    helper: Option<Child>,
     socket: BufReader<UnixStream>,
     progress: Progress,
     repairs: bool,
@@ -66,7 +70,7 @@ impl RepositoryClient {
             let mut command = Command::new("/proc/self/exe");
             command.arg0("skep-backup").arg(HELPER_COMMAND).stdin(OwnedFd::from(helper_end)).stdout(Stdio::null());
             Ok(Self {
-                helper: command.spawn()?,
+                helper: Some(command.spawn()?),
                 socket: BufReader::new(parent_end),
                 progress: progress.clone(),
                 repairs: true,
@@ -243,9 +247,12 @@ impl RepositoryClient {
         to_error(message, !has_panicked)
     }
 
+    /// A helper in a system call on a hanging file system cannot exit, but it makes no further call. So the operation need not wait for it.
     fn kill_helper(&mut self) -> io::Result<std::process::ExitStatus> {
-        self.helper.kill()?;
-        self.helper.wait()
+        let (mut helper, (sender, status)) = (self.helper.take().ok_or(io::ErrorKind::NotFound)?, mpsc::channel());
+        helper.kill()?;
+        std::thread::Builder::new().spawn(move || drop(sender.send(helper.wait())))?;
+        status.recv_timeout(EXIT_TIMEOUT).map_err(io::Error::other)?
     }
 }
 

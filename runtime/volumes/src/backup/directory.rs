@@ -10,6 +10,8 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
@@ -19,6 +21,7 @@ use rustix::io::Errno;
 use skep_common::confined::{Links, Missing, ResolveError, descriptor_path, resolve};
 use tempfile::NamedTempFile;
 
+use super::backend::lock;
 use super::store::{CONFIG, OBJECT_BYTES_MAX, Object, Store, parse_object_name};
 use crate::error::{Context, Result, invalid_data};
 use crate::tree::content::read_up_to;
@@ -30,6 +33,27 @@ const TEMPORARY_PREFIX: &str = "skep-upload-";
 const RESERVE: &str = "tmp/reserve";
 const RESERVE_BYTES: usize = 4 << 20;
 const ABANDONED_AFTER: SignedDuration = SignedDuration::from_hours(24);
+
+/// An access may take this long, plus the time for its data at `BYTES_PER_SECOND_MIN`.
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(60);
+const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// The deadlines of the accesses that this process has in progress.
+static DEADLINES: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
+
+/// Whether this process waits for a repository's file system, and every such access is overdue. A system call has no timeout, so another
+/// thread has to ask.
+pub fn is_directory_hanging() -> bool {
+    lock(&DEADLINES).iter().max().is_some_and(|deadline| *deadline < Instant::now())
+}
+
+/// Runs an access that transfers `bytes`, where [`is_directory_hanging`] sees it.
+fn watched<T>(bytes: usize, access: impl FnOnce() -> T) -> T {
+    let deadline = Instant::now() + ACCESS_TIMEOUT + Duration::from_secs(bytes as u64 / BYTES_PER_SECOND_MIN);
+    lock(&DEADLINES).push(deadline);
+    let result = access();
+    lock(&DEADLINES).retain(|other| *other != deadline);
+    result
+}
 
 pub(super) struct DirectoryStore {
     url: String,
@@ -65,12 +89,16 @@ impl DirectoryStore {
         Ok((self.open_directory(parent, create_if_missing)?, name))
     }
 
-    fn with_temporary_file<T>(&self, operation: impl FnOnce(NamedTempFile) -> io::Result<T>) -> Result<T> {
+    fn with_temporary_file<T>(
+        &self,
+        bytes: usize,
+        operation: impl FnOnce(NamedTempFile) -> io::Result<T>,
+    ) -> Result<T> {
         let run_operation = || {
             let directory = self.open_directory(TEMPORARY_DIRECTORY, true)?;
             operation(tempfile::Builder::new().prefix(TEMPORARY_PREFIX).tempfile_in(descriptor_path(&directory))?)
         };
-        run_operation().context("write to the backup repository", &self.root)
+        watched(bytes, run_operation).context("write to the backup repository", &self.root)
     }
 
     /// The paths and statuses of the entries. A missing directory counts as empty: copies of a bucket have no empty directories.
@@ -81,11 +109,11 @@ impl DirectoryStore {
             for entry in fs::read_dir(descriptor_path(&directory))? {
                 let entry = entry?;
                 let name = entry.file_name().to_str().map(|name| format!("{path}/{name}"));
-                entries.extend(name.zip(if_found(entry.metadata())?));
+                entries.extend(name.zip(if_found(watched(0, || entry.metadata()))?));
             }
             io::Result::Ok(entries)
         };
-        read_entries().context("list", &self.root.join(path))
+        watched(0, read_entries).context("list", &self.root.join(path))
     }
 }
 
@@ -102,7 +130,7 @@ impl Store for DirectoryStore {
     }
 
     fn list_in(&self, directory: &str) -> Result<Vec<Object>> {
-        open_root(&self.root)?;
+        watched(0, || open_root(&self.root))?;
         let mut entries = self.list_directory(directory)?;
         if directory == FileType::Pack.dirname() {
             entries.retain(|(path, status)| path.len() == "data/00".len() && !status.is_file());
@@ -129,14 +157,15 @@ impl Store for DirectoryStore {
             let (directory, name) = self.open_parent(name, false)?;
             let (inode, range) = (open_entry(&directory, name)?, range.unwrap_or(0..OBJECT_BYTES_MAX));
             let mut read_buffer = vec![0; range.end.min(inode.status.len()).saturating_sub(range.start) as usize];
-            let length = read_up_to(&inode.open_for_reading()?, range.start, &mut read_buffer)?;
+            let length =
+                watched(read_buffer.len(), || read_up_to(&inode.open_for_reading()?, range.start, &mut read_buffer))?;
             Ok(Bytes::from(read_buffer).slice(..length))
         };
-        if_found(read_range()).context("read", &self.root.join(name))
+        if_found(watched(0, read_range)).context("read", &self.root.join(name))
     }
 
     fn write(&self, name: &str, data: &Bytes) -> Result<()> {
-        self.with_temporary_file(|file| {
+        self.with_temporary_file(data.len(), |file| {
             let (directory, file_name) = self.open_parent(name, true)?;
             file.as_file().write_all(data)?;
             file.as_file().sync_all()?;
@@ -154,11 +183,11 @@ impl Store for DirectoryStore {
             unlinkat(&directory, name, AtFlags::empty())?;
             sync_directory(&directory)
         };
-        if_found(remove_object()).map(drop).context("remove", &self.root.join(name))
+        if_found(watched(0, remove_object)).map(drop).context("remove", &self.root.join(name))
     }
 
     fn now(&self) -> Result<Timestamp> {
-        self.with_temporary_file(|file| modified(&file.as_file().metadata()?))
+        self.with_temporary_file(0, |file| modified(&file.as_file().metadata()?))
     }
 
     fn set_reserve(&self, is_kept: bool) {

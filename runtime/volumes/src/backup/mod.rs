@@ -39,6 +39,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use check::{CheckOptions, CheckReport};
+pub use directory::is_directory_hanging;
 pub use repository::Repository;
 
 /// Where a repository is, and the secrets that open it.
