@@ -43,7 +43,7 @@ calls! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse;
     /// Queues a move, backup or restore.
     start_operation(StartOperationRequest) -> StartOperationResponse;
-    /// The current state of a volume operation.
+    /// The current state of a volume operation. If it is queued, the caller must keep asking, or the leader cancels it.
     get_operation(OperationRequest) -> VolumeOperation;
     /// Cancels a volume operation, without waiting for it to end.
     cancel_operation(OperationRequest) -> CancelOperationResponse;

@@ -82,6 +82,7 @@ use crate::streams::StreamTasks;
 use crate::timing::Timing;
 use crate::usage::UsageHub;
 use crate::volumes::driver::StepTransport;
+use crate::volumes::followers::Followers;
 
 pub(crate) use self::dry_run::ROLLBACK_METADATA;
 pub(crate) use self::idempotency::REQUEST_METADATA;
@@ -103,6 +104,7 @@ pub(crate) struct ControlService {
     outside: Option<ExternalCaClient>,
     /// The transport for the steps of volume operations; `None` in tests.
     volume_steps: Option<Arc<dyn StepTransport>>,
+    pub(crate) followers: Followers,
     inventory: SharedInventory,
     /// The HTTP client for alert webhooks; `None` if the executor cannot send alerts.
     webhooks: Option<Arc<dyn WebhookSender>>,
@@ -144,6 +146,7 @@ impl ControlService {
             raft,
             outside: None,
             volume_steps: None,
+            followers: Followers::default(),
             inventory: SharedInventory::default(),
             webhooks: None,
             dns: None,

@@ -119,7 +119,8 @@ impl ControlService {
     }
 
     async fn get_operation(&self, request: OperationRequest) -> Result<VolumeOperation, Error> {
-        resolve_operation(&*self.read_linearizable_view().await?, &request.r#ref).cloned()
+        let view = self.read_linearizable_view().await?;
+        resolve_operation(&view, &request.r#ref).inspect(|operation| self.followers.record_poll(operation)).cloned()
     }
 
     async fn cancel_operation(&self, request: OperationRequest) -> Result<CancelOperationResponse, Error> {

@@ -589,16 +589,6 @@ fn start_reconcilers(
     let dialer = NodeDialer { tls: deps.tls.clone(), timing: deps.timing, clock: clone_env().clock };
     let volume_steps =
         Arc::new(GrpcStepTransport { dialer, store: store.clone(), local_node_id: deps.state.node_id.clone() });
-    tasks.spawn(
-        "volume driver",
-        Driver {
-            store: store.clone(),
-            transport: volume_steps.clone(),
-            inventory: inventory.clone(),
-            clock: clone_env().clock,
-        }
-        .run(stop_token.clone()),
-    );
     let control_service = ControlService::new(
         store.clone(),
         Some(raft.clone()),
@@ -608,11 +598,22 @@ fn start_reconcilers(
         stop_token.clone(),
     )
     .with_external_ca(deps.outside.clone())
-    .with_volume_steps(volume_steps)
+    .with_volume_steps(volume_steps.clone())
     .with_inventory(inventory.clone())
     .with_dns_client(deps.outside.executor.dns_client())
     .with_webhooks(deps.outside.executor.webhook_sender())
     .with_usage_watchers(dispatcher.usage_watchers());
+    tasks.spawn(
+        "volume driver",
+        Driver {
+            store: store.clone(),
+            transport: volume_steps,
+            inventory: inventory.clone(),
+            followers: control_service.followers.clone(),
+            clock: clone_env().clock,
+        }
+        .run(stop_token.clone()),
+    );
     let image_broker = Broker::new(store.clone(), clone_env().clock).with_read_barrier(raft.clone());
     let hints = placement_hints(&image_broker, &dispatcher);
     tasks.spawn(

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio_util::sync::CancellationToken;
 
+use super::followers::{self, Followers};
 use super::steps::{Job, build_step, pending_jobs};
 use super::{probes, reports};
 use crate::api::{ReportVolumesRequest, StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
@@ -42,15 +43,25 @@ pub(crate) struct Driver {
     pub store: Arc<dyn Store>,
     pub transport: Arc<dyn StepTransport>,
     pub inventory: SharedInventory,
+    pub followers: Followers,
     pub clock: Arc<dyn Clock>,
 }
 
 impl Driver {
     /// Runs until `stop_token` is cancelled, which also cancels the steps in progress.
     pub(crate) async fn run(self, stop_token: CancellationToken) {
-        stop_token
-            .run_until_cancelled(futures::future::join3(self.run_jobs(), probes::run(&self), reports::run(&self)))
-            .await;
+        let loops =
+            futures::future::join4(self.run_jobs(), self.cancel_abandoned(), probes::run(&self), reports::run(&self));
+        stop_token.run_until_cancelled(loops).await;
+    }
+
+    async fn cancel_abandoned(&self) {
+        loop {
+            self.followers.wait_until(|queued| !queued.is_empty()).await;
+            self.clock.sleep(followers::INTERVAL).await;
+            self.commit(|view| self.followers.cancel_abandoned(view, self.clock.now_ns())).await;
+            self.followers.start_interval();
+        }
     }
 
     async fn run_jobs(&self) {
@@ -82,6 +93,7 @@ impl Driver {
     }
 
     async fn run_job(&self, job: Job) {
+        self.followers.wait_until(|queued| !queued.contains_key(&job.operation_id)).await;
         let (mut backoff, mut max_bytes, mut failing_since) = (BACKOFF_MIN, 0, None);
         loop {
             let Some(operation) = job.operation(&self.store.view()).cloned() else { return };

@@ -9,6 +9,7 @@ pub(crate) mod data;
 mod drain;
 pub(crate) mod driver;
 pub(crate) mod existing;
+pub(crate) mod followers;
 mod health;
 mod history;
 mod labels;

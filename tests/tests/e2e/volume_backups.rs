@@ -13,6 +13,7 @@ use skep_tests::s3::CREDENTIALS;
 use skep_tests::volumes::{self, Sample, path, wait_names, wait_state, write_random};
 use skep_tests::{Finished, Lab, Node, swarm, wait_until};
 
+use crate::backup_origins::{read, write};
 use crate::recovery::SmallDisk;
 use crate::volume_moves::{LIMIT, Share, skep, sqlite_swarm, wait_output};
 
@@ -413,6 +414,54 @@ fn export_of_a_volume_in_use_has_the_files_of_one_instant() {
     let [a, z] = ["a", "z"].map(|name| fs::metadata(path(node, "copy").join(name)).unwrap().len());
     assert!(a == z || a == z + 1, "{a} and {z}");
     assert_eq!(skep(node, "ps --format {{.State}}").ok(), "running");
+}
+
+#[test]
+fn hanging_target_delays_no_other_and_a_queued_restore_ends_with_its_command() {
+    struct Frozen<'a>(&'a str);
+    impl Drop for Frozen<'_> {
+        fn drop(&mut self) {
+            tool(&["fsfreeze", "--unfreeze", self.0]).ok();
+        }
+    }
+    let lab = Lab::new(1).unwrap().patient();
+    let node = lab.node(1);
+    swarm::init(node);
+    Repository::directory(&lab).registered(node);
+    let [image, share] = ["share.img", "share"].map(|name| lab.directory().join(name).display().to_string());
+    fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
+    tool(&["mkfs.ext4", "-q", &image]).unwrap();
+    tool(&["mount", "--mkdir", "-o", "loop", &image, &share]).unwrap();
+    skep(node, &format!("backup target create share --url {share}/repository --password password")).ok();
+    skep(node, "service create --no-resolve-image --name db --init --mount src=data,dst=/data busybox sleep 1000").ok();
+    write(node, "data", "saved");
+    skep(node, BACKUP).ok();
+    write(node, "data", "live");
+
+    tool(&["fsfreeze", "--freeze", &share]).unwrap();
+    let _frozen = Frozen(&share);
+    let hang = || {
+        let id = skep(node, "volume backup data --target share -d").ok();
+        wait_state(node, &id, &["uploading"]);
+        id
+    };
+    let backup = hang();
+    let restore = node.spawn(&Vec::from_iter(RESTORE.split(' '))).unwrap();
+    let states = "volume ps --format {{.Kind}},{{.State}}";
+    wait_output(node, states, "restore,scheduled");
+    // The command polls every 100 ms.
+    std::thread::sleep(skep_tests::slow(Duration::from_secs(1)));
+    kill(Pid::from_raw(restore.pid().try_into().unwrap()), Signal::SIGKILL).unwrap();
+    restore.finish(LIMIT).unwrap();
+    skep(node, &format!("volume cancel {backup}")).ok();
+    wait_output(node, states, "restore,failed");
+    assert_eq!(read(node, "data"), "live");
+
+    let backup = hang();
+    let restore = skep(node, &format!("{RESTORE} -d")).ok();
+    assert!(wait_state(node, &backup, &["failed"]).1.contains("does not respond"));
+    wait_state(node, &restore, &["complete"]);
+    assert_eq!(read(node, "data"), "saved");
 }
 
 #[test]
