@@ -96,7 +96,8 @@ fn missing_repository_wrong_password_and_damage_are_distinguished() {
     assert_fails(open(&fixture, "other", true), "wrong password");
     let restore = |id: &str| open(&fixture, "password", false)?.restore(id, &fixture.target, &Progress::default());
     assert_fails(restore("latest"), "no snapshot");
-    for path in objects(&fixture, "").into_iter().filter(|path| !path.starts_with(fixture.state.join("index"))) {
+    let is_needed = |path: &PathBuf| !["index", "tmp"].iter().any(|name| path.starts_with(fixture.state.join(name)));
+    for path in objects(&fixture, "").into_iter().filter(is_needed) {
         let mut bytes = fs::read(&path).unwrap();
         bytes[40] ^= 1;
         fs::write(&path, &bytes).unwrap();

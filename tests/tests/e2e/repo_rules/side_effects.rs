@@ -94,11 +94,11 @@ fn cluster_crate_does_not_use_libc_netlink_procfs_or_unsafe_code() {
 #[test]
 fn reconcilers_and_route_parsing_do_no_io() {
     let io = r"\.await\W|\W(fs|tokio|thread)::|Tcp(Stream|Listener)|UdpSocket|::now\(\)";
-    // These send steps and requests to the nodes.
+    // These send steps and requests to the nodes, or hold them back.
     assert_only_in(
         "cluster/src/{orchestrator,allocator,scheduler,volumes}/",
         io,
-        &["cluster/src/volumes/{driver,probes,reports}.rs"],
+        &["cluster/src/volumes/{driver,followers,probes,reports}.rs"],
     );
     assert_only_in("net/routes/", io, &[]);
 }
