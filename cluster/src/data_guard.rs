@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
 use crate::catalog::replacement_identity;
 use crate::error::Error;
-use crate::model::{Task, TaskReason, TaskState};
+use crate::model::{Task, TaskReason, TaskState, is_directory};
 
 /// The amount added to a volume's generation counter when the leader probes the volume. Each local backup adds only one, so this large step
 /// keeps a stale copy from catching up and appearing current.
@@ -105,7 +105,24 @@ pub fn describe(problem: DataProblem, volume: &str, host: &str) -> Option<String
         DataProblem::OtherData | DataProblem::Outdated => format!("{} to use it as it is", use_command(volume, host)),
         _ => format!("{} to start empty", accept_command(volume, host)),
     };
-    Some(format!("volume {volume} {cause}: use `skep volume restore`, or {remedy}"))
+    Some(format!("{} {cause}: {}, or run {remedy}", subject(volume), restore_advice(volume, Some(host))))
+}
+
+/// Such as "volume data" or "directory /srv/pg".
+pub fn subject(name: &str) -> String {
+    format!("{} {name}", if is_directory(name) { "directory" } else { "volume" })
+}
+
+/// How to get lost data back. `host` is its node, unless that was removed.
+pub fn restore_advice(name: &str, host: Option<&str>) -> String {
+    match (is_directory(name), host) {
+        (true, Some(_)) => "mount its disk or put its files back".to_owned(),
+        (true, None) => format!("put its files on another node and run {}", use_command(name, "NODE")),
+        (false, _) => format!(
+            "use `skep volume restore {name} --target TARGET{}`",
+            if host.is_some() { "" } else { " --node NODE" }
+        ),
+    }
 }
 
 pub(crate) fn use_command(volume: &str, host: &str) -> String {

@@ -19,7 +19,7 @@ use async_trait::async_trait;
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use crate::api::{FoundMount, FoundVolume, KeptVolumes};
+pub use crate::api::{FoundVolume, KeptVolumes, ReportVolumesRequest};
 pub use crate::model::ProxyEntries;
 pub use acme::*;
 pub use dns::{DnsClient, DnsTiming};

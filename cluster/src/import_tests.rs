@@ -35,7 +35,7 @@ const RULES: [(&str, &[&str]); 22] = [
     ("store", &[]),
     ("inventory", &["releases", "store"]),
     ("reconciler", &["inventory", "store"]),
-    ("orchestrator", &["reconciler", "routes", "store"]),
+    ("orchestrator", &["reconciler", "routes", "scheduler", "store"]),
     ("allocator", &["reconciler", "routes", "store"]),
     ("scheduler", &["inventory", "reconciler", "store"]),
     ("volumes", &["inventory", "orchestrator", "reconciler", "scheduler", "store"]),

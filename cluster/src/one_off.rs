@@ -5,23 +5,16 @@
 
 use skep_common::duration::SECOND_NS;
 
-use crate::model::{Annotations, Service, Task, TaskState};
+pub use crate::model::one_off::{LABEL, is_one_off};
+use crate::model::{Service, Task, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{View, update};
-
-/// The label of a one-off job. Its value is the ID of the service that the job was derived from.
-pub const LABEL: &str = "skep.one-off";
 
 /// How long a client has to read why its task ended.
 const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
 /// How long a one-off task may be unable to start before its job is removed. A connected client gives up earlier.
 const BLOCKED_GRACE_NS: i64 = 120 * SECOND_NS;
 const CLOCK_ERROR_NS: i64 = 5 * BLOCKED_GRACE_NS;
-
-/// Whether a service with these annotations is a one-off job.
-pub fn is_one_off(service: &Annotations) -> bool {
-    service.labels.contains_key(LABEL)
-}
 
 /// Whether this is a one-off task whose node is ready for the client's tunnel.
 pub fn awaits_client(task: &Task) -> bool {

@@ -50,7 +50,12 @@ pub(crate) fn add_task_labels(task: &mut api::Task) {
 pub(crate) fn to_stored_form(object: &mut Object) {
     let mut details = ObjectDetails::default();
     match &mut object.object {
-        Some(object::Object::Task(task)) => details.task = task.status.as_mut().and_then(|it| it.details.take()),
+        Some(object::Object::Task(task)) => {
+            details.task = task.status.as_mut().and_then(|it| it.details.take());
+            // 0.3.0 has no place for these. Each node reports its containers' data again when the level rises.
+            task.status.iter_mut().flat_map(|it| &mut it.container).for_each(|container| container.data = None);
+            task.is_disposable = false;
+        }
         Some(object::Object::Service(service)) => {
             details.update = service.update_status.as_mut().and_then(|it| it.details.take());
         }

@@ -35,3 +35,8 @@ pub(crate) async fn check_managers(response: &GetRootCaResponse, channel: Channe
     }
     Ok(())
 }
+
+/// Whether a swarm of this level has yet to be upgraded to this release.
+pub fn is_previous(level: u32) -> bool {
+    level < LEVEL
+}

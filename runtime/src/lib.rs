@@ -55,6 +55,7 @@ pub use lifecycle::remove::RemoveOptions;
 pub use lifecycle::start::StartOptions;
 pub use lifecycle::stop::{StopOptions, Update};
 pub use lifecycle::volumes::freeze::FrozenVolume;
+pub use lifecycle::volumes::owned::ImageVolume;
 pub use lifecycle::volumes::priority::lower_thread_priority;
 pub use logs::archive::{ArchivedService, LogArchive, LogArchiveLimits, LogOwner, LogSweeper};
 pub use logs::attributes::log_attributes;

@@ -18,7 +18,7 @@ export const taskTable = (owner) =>
       numberColumn("Since", (task) => task.since, ago),
       owner,
       textColumn("Image", (task) => task.image),
-      { title: "Message", kind: "wide", text: (task) => task.trouble || task.volumeWarning },
+      { title: "Message", kind: "wide", text: (task) => task.trouble },
     ],
     address: (task) => `#/tasks/${task.id}`,
     empty: "No tasks.",
@@ -39,7 +39,7 @@ export function task(id, tab) {
     if (!task) return head.update(["idle", "removed"]);
     head.update(taskState(task));
     details.update([
-      ["Message", task.trouble || task.volumeWarning],
+      ["Message", task.trouble],
       ["Node", nodeName(task.node), `#/nodes/${task.node}`],
       ["Image", task.image],
       ["Since", ago(task.since)],

@@ -77,9 +77,6 @@ pub struct TaskStatus {
     /// A skep extension: the service that the task waits for before it starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-    /// A skep extension: set if the slot's data is on another node than the task.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub volume_warning: Option<String>,
 }
 
 /// A task's container.

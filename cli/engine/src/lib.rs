@@ -41,6 +41,7 @@ pub mod migrate;
 pub mod mount;
 pub mod networks;
 pub mod nodes;
+mod previous_release;
 pub mod proxy;
 mod reconnect;
 mod reexec;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+pub use skep_cluster::api::DrainMode;
 use skep_cluster::api::{
     GetNodeRequest, ListNodesRequest, Node, NodeRole, NodeSpec, RemoveNodeRequest, RootCa, UpdateNodeRequest,
 };
@@ -65,6 +66,9 @@ impl ListNodes {
 pub struct NodeChange {
     /// `active`, `pause` or `drain`.
     pub availability: Option<String>,
+    /// What a drain does with a task that cannot run elsewhere.
+    #[serde(skip)]
+    pub drain_mode: DrainMode,
     /// `worker` or `manager`.
     pub role: Option<String>,
     /// Labels to set.
@@ -153,8 +157,11 @@ impl Swarm {
     /// [`ErrorKind::NotFound`] if there is no such node, [`ErrorKind::BadArgument`] for an invalid specification, or
     /// [`ErrorKind::OutOfSequence`] if `version` is outdated.
     pub async fn update_node(&self, id: &str, version: u64, request: &docker::NodeSpec) -> Result<()> {
-        let request = UpdateNodeRequest { r#ref: id.to_owned(), version, spec: Some(from_docker_spec(request)?) };
-        self.client().update_node(request).await?;
+        self.store_node_spec(id, version, from_docker_spec(request)?).await
+    }
+
+    async fn store_node_spec(&self, id: &str, version: u64, spec: NodeSpec) -> Result<()> {
+        self.client().update_node(UpdateNodeRequest { r#ref: id.to_owned(), version, spec: Some(spec) }).await?;
         Ok(())
     }
 
@@ -169,7 +176,8 @@ impl Swarm {
             let docker::Node { id, version, mut spec, .. } = self.node(name).await?;
             change.apply_to_spec(&mut spec)?;
             attempt += 1;
-            match self.update_node(&id, version.index, &spec).await {
+            let spec = NodeSpec { drain_mode: change.drain_mode.into(), ..from_docker_spec(&spec)? };
+            match self.store_node_spec(&id, version.index, spec).await {
                 Err(error) if attempt < UPDATE_ATTEMPTS_MAX && error.kind() == ErrorKind::OutOfSequence => {}
                 update_result => return update_result,
             }

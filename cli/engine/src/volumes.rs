@@ -7,7 +7,7 @@ use skep_base::mount::validate_volume_driver;
 use skep_common::files::directory_size;
 use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
-use skep_worker::volume_data::{await_kept_volumes, reason_to_keep};
+use skep_worker::volume_data::{await_kept_volumes, reason_to_keep, reason_to_refuse_removal};
 
 use crate::docker::container::Summary;
 use crate::docker::{reject_unknown_fields, volume as docker};
@@ -114,10 +114,20 @@ impl Engine {
     /// Removes a volume; with `force`, a missing one is not an error.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::NotFound`] if the volume does not exist and `force` is not set, [`crate::ErrorKind::InUse`] if the volume is in
-    /// use.
+    /// [`crate::ErrorKind::NotFound`] if the volume does not exist and `force` is not set, [`crate::ErrorKind::InUse`] if a container
+    /// uses the volume or a service names it.
     pub fn remove_volume(&self, name: &str, force: bool) -> Result<()> {
-        Ok(self.runtime()?.volumes().remove(name, force)?)
+        let runtime = self.runtime()?;
+        if let Ok(volume) = runtime.volumes().get(name)
+            && self.is_in_swarm()
+            && let Some(reason) = reason_to_refuse_removal(&runtime, &volume)?
+        {
+            let message = format!(
+                "remove {name}: volume is in use - {reason}. Remove that service first, or label the volume skep.data=disposable in it"
+            );
+            return Err(Error::new(crate::ErrorKind::InUse, message));
+        }
+        Ok(runtime.volumes().remove(name, force)?)
     }
 
     /// Removes the volumes that no container uses. Volumes whose files are stored elsewhere are skipped, because removing them would free

@@ -157,9 +157,15 @@ pub(crate) struct Update {
     /// Remove a node label if exists
     #[arg(long, value_name = "list")]
     pub label_rm: Vec<String>,
+    /// With --availability drain, move the volumes of the node's tasks to other nodes (implies --wait)
+    #[arg(long, conflicts_with = "stop_tasks")]
+    pub move_volumes: bool,
     /// Role of the node ("worker", "manager")
     #[arg(long, value_name = "string")]
     pub role: Option<String>,
+    /// With --availability drain, stop the tasks that cannot run elsewhere (implies --wait)
+    #[arg(long)]
+    pub stop_tasks: bool,
     /// Stop waiting and fail after this time (implies --wait)
     #[arg(long, value_name = "duration", value_parser = skep_common::duration::parse_positive_nanoseconds)]
     pub timeout: Option<i64>,

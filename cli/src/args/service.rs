@@ -316,7 +316,7 @@ pub(crate) struct Common {
     #[arg(long, value_name = "bytes", value_parser = human::parse_binary_size)]
     pub shm_size: Option<i64>,
     /// Never run two copies of a replica, even during a network partition: a node cut off from the managers stops its
-    /// tasks after 15s, before replacements start
+    /// tasks after 15s, before replacements start (default true for the only writer on shared storage)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub single: Option<bool>,
     /// Time to let open connections finish before stopping a task (ns|us|ms|s|m|h) (default 5s)
@@ -346,7 +346,7 @@ pub(crate) struct Common {
     /// User namespace of the containers ("host", "auto" for a private ID range, "auto:size=NUMBER")
     #[arg(long, value_name = "string")]
     pub userns: Option<String>,
-    /// Keep each task on the node that holds its named volumes (false overrides the swarm's default)
+    /// Run each task where the files of its volumes and bind mounts are (default true)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub volume_affinity: Option<bool>,
     /// What happens to a task's volumes when its node is drained ("stay", "move") (default "stay")

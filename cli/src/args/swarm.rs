@@ -97,7 +97,7 @@ pub(crate) struct Settings {
     /// Validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub cert_expiry: Option<i64>,
-    /// Keep the tasks of replicated services on the nodes that hold their writable named volumes
+    /// Run tasks where their files are, unless a service says otherwise (default true)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub default_volume_affinity: Option<bool>,
     /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)

@@ -7,11 +7,10 @@ use serde_json::{Value, json};
 use skep_common::duration::positive_duration;
 use skep_engine::docker;
 use skep_engine::docker::node::Node as SwarmNode;
-use skep_engine::nodes::{ListNodes, NodeChange};
+use skep_engine::nodes::{DrainMode, ListNodes, NodeChange};
 use skep_engine::services::tasks::ListTasks;
 use skep_engine::swarm::Role;
 use skep_engine::swarm::root::tls_status;
-use skep_engine::swarm_volumes::NodeDeparture;
 
 use super::service::tasks::{self, capitalize};
 use super::{events, top};
@@ -205,30 +204,38 @@ fn format_node_pretty(node: &SwarmNode) -> String {
 fn update_node(node: &Node, args: &Update) -> Result<i32> {
     let change = NodeChange {
         availability: args.availability.clone(),
+        drain_mode: match (args.move_volumes, args.stop_tasks) {
+            (true, _) => DrainMode::MoveVolumes,
+            (_, true) => DrainMode::Stop,
+            _ => DrainMode::Keep,
+        },
         role: args.role.clone(),
         labels_added: env::key_values_to_map(&args.label_add),
         labels_removed: args.label_rm.clone(),
     };
     change.check()?;
     let is_drain = args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
-    let should_wait = args.wait || args.timeout.is_some();
-    ensure!(is_drain || !should_wait, "--wait and --timeout require --availability drain");
+    let should_wait = args.wait || args.timeout.is_some() || change.drain_mode != DrainMode::Keep;
+    ensure!(
+        is_drain || !should_wait,
+        "--wait, --timeout, --move-volumes and --stop-tasks require --availability drain"
+    );
     ensure!(
         args.role.is_none() || !should_wait,
         "--wait cannot be combined with --role: drain first, then change the role"
     );
     context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
-        let drain_watch = if should_wait { Some(swarm.watch_drain(&args.node).await?) } else { None };
-        let warnings =
-            if is_drain { swarm.data_left_on_node(&args.node, NodeDeparture::Drain).await? } else { Vec::new() };
+        let drain_watch = if is_drain { Some(swarm.watch_drain(&args.node).await?) } else { None };
         swarm.change_node(&args.node, &change).await?;
-        warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-        if let Some(drain_watch) = drain_watch {
-            let timeout = args.timeout.and_then(positive_duration);
-            swarm.wait_for_drain(drain_watch, timeout, &mut |line| eprintln!("{line}")).await?;
+        match drain_watch {
+            Some(watch) if should_wait => Ok(swarm
+                .wait_for_drain(watch, args.timeout.and_then(positive_duration), &mut |line| eprintln!("{line}"))
+                .await?),
+            // A demoted manager may no longer answer.
+            Some(watch) if args.role.is_none() => Ok(swarm.check_drain(watch).await?),
+            _ => Ok(()),
         }
-        Ok(())
     })?;
     output::print_line(&args.node)?;
     Ok(0)
@@ -253,11 +260,8 @@ fn remove_nodes(node: &Node, args: &Remove) -> Result<i32> {
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         failure::for_each_name_async(&args.nodes, async |name| {
-            let warnings = swarm.data_left_on_node(name, NodeDeparture::Removal).await?;
-            swarm
-                .remove_node(name, args.force)
-                .await
-                .map(|()| warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}")))
+            swarm.data_left_on_node(name).await?.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
+            swarm.remove_node(name, args.force).await
         })
         .await
     })

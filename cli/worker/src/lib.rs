@@ -28,7 +28,7 @@ pub use convert::template::{TEMPLATE_LOOKUPS, TemplateContext};
 pub use convert::validate_task::validate_container_spec;
 pub use executor::upgrade::watchdog::run_process as run_upgrade_watchdog;
 pub use executor::upgrade::{AgentBinary, cancel_upgrade_rollback, check_installing_agent};
-pub use executor::{EngineHooks, NodeExecutor, PullMetrics, Registries};
+pub use executor::{EngineHooks, NodeExecutor, PullMetrics, Registries, replica_data_here};
 pub use images::{ImageGcPolicy, ServiceImages};
 
 /// The version that the node reports to the managers. All crates of the workspace have the same.

@@ -147,16 +147,17 @@ pub(crate) fn advanced_task_status(
     Some(next_status)
 }
 
-/// The status of a starting task, including its container once the container runs. Some clients wait only for the container, not for the
-/// health check.
+/// The status of a task whose container runs, if the managers lack its process or what is at its mounts. Some clients wait only for the
+/// container, not for the health check.
 pub(crate) fn status_with_started_container(task: &Task, observation: &ContainerObservation) -> Option<TaskStatus> {
-    let is_pid_reported = task
-        .status
-        .container
-        .as_ref()
-        .is_some_and(|reported_container| reported_container.pid == observation.container.pid);
-    let needs_report = task.state() == TaskState::Starting && observation.running && !is_pid_reported;
-    needs_report.then(|| TaskStatus { container: Some(observation.container.clone()), ..task.status.clone() })
+    let (reported, observed) = (task.status.container.as_ref(), &observation.container);
+    let is_reported = match task.state() {
+        TaskState::Starting => reported.is_some_and(|it| (it.pid, &it.data) == (observed.pid, &observed.data)),
+        TaskState::Running => task.mounted_data() == observed.data.as_ref(),
+        _ => true,
+    };
+    (observation.running && !is_reported)
+        .then(|| TaskStatus { container: Some(observed.clone()), ..task.status.clone() })
 }
 
 #[cfg(test)]

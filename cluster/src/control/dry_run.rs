@@ -1,5 +1,6 @@
 //! Dry run of changes: the normal handlers apply them in order to a private copy of the state.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
@@ -9,7 +10,10 @@ use super::{ControlService, refs};
 use crate::api::trial::Change;
 use crate::api::{SetBlobVersionResponse, Trial, TryChangesRequest, TryChangesResponse, UpdateServiceRequest};
 use crate::error::Error;
+use crate::inventory::Admission;
+use crate::model::ServiceSpec;
 use crate::routes::protection::{Cause, Comparison};
+use crate::store::releases::STACK_LABEL;
 use crate::store::{AllocationLock, MemoryStore, View};
 
 /// The metadata entry that marks the changes of a dry run as those of `stack rollback`.
@@ -27,6 +31,13 @@ impl ControlService {
                 format!("{} changes are too many to be tried at once: {TRIALS_MAX} at most", proposed_changes.len());
             return Err(Error::bad_argument(message));
         }
+        let spec_of = |trial: &Trial| match &trial.change {
+            Some(Change::CreateService(request)) => request.spec.clone().map(ServiceSpec::from),
+            Some(Change::UpdateService(request)) => request.spec.clone().map(ServiceSpec::from),
+            _ => None,
+        };
+        let specs = Vec::from_iter(proposed_changes.iter().map(spec_of));
+        let inventory = self.inventory_for(&Vec::from_iter(specs.iter().flatten().cloned())).await?;
         let view = self.read_linearizable_view().await?;
         let store = MemoryStore::with_view(View::clone(&view)).with_clock(self.env.clock.clone());
         store.enforce_schema_level();
@@ -56,6 +67,20 @@ impl ControlService {
             response.blobs.push(trial_result.unwrap_or_default());
         }
         let final_view = dry_run_service.store.view();
+        let services =
+            specs.iter().map(|spec| final_view.existing_service(&spec.as_ref()?.annotations.name)).collect::<Vec<_>>();
+        // The trials omit the unchanged services, so only the release can tell which of the stack's services the file no longer has.
+        let stacks =
+            BTreeSet::from_iter(services.iter().flatten().filter_map(|it| it.spec.annotations.labels.get(STACK_LABEL)));
+        let peers = final_view
+            .services()
+            .values()
+            .filter(|it| it.spec.annotations.labels.get(STACK_LABEL).is_some_and(|it| stacks.contains(it)));
+        let peers = peers.map(|it| it.id.to_string()).collect();
+        let admission = Admission::new([&view, &final_view], &inventory, Some(&peers), self.env.clock.now_ns());
+        for (refusal, service) in response.refusals.iter_mut().zip(services).filter(|(refusal, _)| refusal.is_empty()) {
+            *refusal = service.and_then(|service| admission.refusal(&service.id)).unwrap_or_default();
+        }
         let comparison = Comparison::new(&mut dry_run_service.route_resolver(), &view, &final_view);
         response.warnings = comparison.protect(&view, &final_view, cause).1;
         Ok(response)

@@ -6,7 +6,7 @@ use ipnet::Ipv4Net;
 use skep_common::duration::SECOND_NS;
 use tonic::Request;
 
-use super::{ControlService, network_spec, out_of_sequence_error, refs, spec};
+use super::{ControlService, idempotency, network_spec, out_of_sequence_error, refs, spec};
 use crate::api::{
     self, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
     RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
@@ -67,6 +67,7 @@ impl ControlService {
 
     pub(super) async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<RemoveNodeResponse, Error> {
         let request = request.into_inner();
+        self.demote_if_down(&request).await?;
         self.wait_for_demotion(&request.r#ref).await;
         let removed_node_id = self
             .decide_and_commit(|view| {
@@ -92,13 +93,7 @@ impl ControlService {
                         node.id
                     )));
                 }
-                if let Some(task) = view.unfenced_tasks(&node.id).next().filter(|_| !request.force) {
-                    return Err(Error::conflict(format!(
-                        "node {} is down, but may still run {}, which must not run twice: switch the node off, and use --force",
-                        node.hostname(),
-                        task.slot_name()
-                    )));
-                }
+                check_may_be_running(view, &node, request.force)?;
                 let mut actions = vec![remove(ObjectKind::Node, node.id.as_str())];
                 if let Some(cluster) = view.cluster() {
                     let mut cluster = Cluster::clone(cluster);
@@ -114,11 +109,28 @@ impl ControlService {
         Ok(RemoveNodeResponse { id: removed_node_id.into() })
     }
 
+    /// Demotes a manager that is down, so that one command removes it.
+    async fn demote_if_down(&self, request: &RemoveNodeRequest) -> Result<(), Error> {
+        let is_down_manager = |node: &Node| node.is_down() && node.spec.desired_role == NodeRole::Manager;
+        if !refs::resolve_node_to_remove(&self.store.view(), &request.r#ref).is_ok_and(|node| is_down_manager(&node)) {
+            return Ok(());
+        }
+        let demote = self.decide_and_commit(|view| {
+            let mut node = Node::clone(&*refs::resolve_node_to_remove(view, &request.r#ref)?);
+            check_may_be_running(view, &node, request.force)?;
+            self.check_demotion(view, &node)?;
+            let is_due = is_down_manager(&node);
+            node.spec.desired_role = NodeRole::Worker;
+            Ok((Vec::from_iter(is_due.then(|| update(node))), ()))
+        });
+        idempotency::without_key(demote).await
+    }
+
     /// Waits until a node that is being demoted is a worker, or the timeout passes.
     async fn wait_for_demotion(&self, reference: &str) {
         let mut view_rx = self.store.watch();
         let is_demotion_done =
-            |view: &Arc<View>| !refs::resolve_node(view, reference).is_ok_and(|node| is_being_demoted(&node));
+            |view: &Arc<View>| !refs::resolve_node_to_remove(view, reference).is_ok_and(|node| is_being_demoted(&node));
         // Cancel safe: both arms only wait. If this manager loses leadership, perhaps through this demotion, the next leader waits instead.
         tokio::select! {
             () = self.stop.cancelled() => {}
@@ -202,6 +214,15 @@ impl ControlService {
         };
         node.into()
     }
+}
+
+fn check_may_be_running(view: &View, node: &Node, is_forced: bool) -> Result<(), Error> {
+    let Some(task) = view.unfenced_tasks(&node.id).next().filter(|_| !is_forced) else { return Ok(()) };
+    Err(Error::conflict(format!(
+        "node {} is down, but may still run {}, which must not run twice: switch the node off, and use --force",
+        node.hostname(),
+        task.slot_name()
+    )))
 }
 
 /// The subnets of all networks.

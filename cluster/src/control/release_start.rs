@@ -1,5 +1,7 @@
 //! `StartRelease`: checks the request, and commits its networks, secrets and configs together with the release.
 
+use std::collections::BTreeSet;
+
 use std::sync::Arc;
 
 use prost::Message;
@@ -15,6 +17,7 @@ use crate::api::{
     UpdateBlobRequest,
 };
 use crate::error::Error;
+use crate::inventory::{Admission, Inventory};
 use crate::model::ServiceSpec;
 use crate::releases::{self, Draft, Monitor, ServiceChange, Start, Validator, step_error};
 use crate::store::{View, create};
@@ -69,14 +72,21 @@ impl ControlService {
     pub(super) async fn start_release(&self, request: StartReleaseRequest) -> Result<Release, Error> {
         check_request(&request)?;
         let view = self.read_linearizable_view().await?;
+        let specs = changes(&request).filter_map(|change| match change {
+            Change::CreateService(request) => request.spec.clone(),
+            Change::UpdateService(request) => request.spec.clone(),
+            _ => None,
+        });
+        let inventory = &self.inventory_for(&Vec::from_iter(specs.map(ServiceSpec::from))).await?;
         let mut previous_view = None;
         if !idempotency::was_committed(&view) {
             self.wait_for_subnets_and_ports(&request).await?;
-            previous_view = idempotency::without_key(self.commit_large_blobs(&request)).await?;
+            previous_view = idempotency::without_key(self.commit_large_blobs(&request, inventory)).await?;
         }
         let cause = releases::cause_of(request.options.as_ref(), ReleaseState::Running);
         let build_actions = |view: &View| {
-            let (transaction_draft, release_number) = self.draft_release(view, &request, previous_view.as_deref())?;
+            let (transaction_draft, release_number) =
+                self.draft_release(view, &request, inventory, previous_view.as_deref())?;
             let is_draft_full = transaction_draft.is_full();
             Ok((transaction_draft.into_actions(), (release_number, is_draft_full)))
         };
@@ -129,7 +139,11 @@ impl ControlService {
 
     /// Commits a stack release's secrets and configs one at a time if they are too large for the transaction that starts the release. The
     /// whole release is validated first. Returns the cluster state from before these commits, or `None` if they were not needed.
-    async fn commit_large_blobs(&self, request: &StartReleaseRequest) -> Result<Option<Arc<View>>, Error> {
+    async fn commit_large_blobs(
+        &self,
+        request: &StartReleaseRequest,
+        inventory: &Inventory,
+    ) -> Result<Option<Arc<View>>, Error> {
         let view = self.store.view();
         let content_changes = blob_changes(request);
         let store_actions =
@@ -137,7 +151,7 @@ impl ControlService {
         if store_actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
             return Ok(None);
         }
-        self.draft_release(&view, request, None)?;
+        self.draft_release(&view, request, inventory, None)?;
         for change in content_changes {
             self.decide_and_commit(|view| Ok((self.decide_blob_change(view, request, change)?, ()))).await?;
         }
@@ -150,6 +164,7 @@ impl ControlService {
         &self,
         view: &View,
         request: &StartReleaseRequest,
+        inventory: &Inventory,
         previous_view: Option<&View>,
     ) -> Result<(Draft, u64), Error> {
         let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
@@ -171,9 +186,15 @@ impl ControlService {
         for change in blob_changes(request).into_iter().filter(|_| previous_view.is_none()) {
             transaction_draft.apply(self.decide_blob_change(transaction_draft.view(), request, change)?);
         }
+        let now_ns = transaction_draft.now_ns();
+        let find_refusals = |views: [&View; 2], ids: &BTreeSet<String>| {
+            let admission = Admission::new(views, inventory, Some(ids), now_ns);
+            ids.iter().filter_map(|id| Some((id.clone(), admission.refusal(id)?))).collect()
+        };
         let release_start = Start {
             validator: self,
             request,
+            find_refusals: &find_refusals,
             before: previous_view.unwrap_or(view),
             changes: services,
             are_blobs_committed: previous_view.is_some(),

@@ -39,6 +39,7 @@ impl ControlService {
         let requested_spec = request.into_inner().spec.ok_or_else(|| Error::bad_argument("no specification given"))?;
         let requested_spec = spec::parse_service_spec(requested_spec)?;
         self.wait_for_free_ports(&requested_spec.endpoint.ports, None).await;
+        let inventory = self.inventory_for(std::slice::from_ref(&requested_spec)).await?;
         let service_id = self.env.random.id();
         let editor = self.with_cause(Cause::Edit);
         let pending_commit = editor.commit_with_warnings(WriteScope::Allocation, |view| {
@@ -47,6 +48,7 @@ impl ControlService {
             let registry_login = logins::store_credentials(view, &mut new_spec, || self.env.random.id(), now_ns)?;
             let service = self.new_service(view, &service_id, new_spec, &BTreeSet::new())?;
             self.check_breaks_no_route(view, &service)?;
+            self.check_data_rules(view, &inventory, &service)?;
             Ok((registry_login.into_iter().chain([create(service)]).collect(), service_id.clone()))
         });
         // Use the service ID that the commit returns, not the one generated above. If the request is a retry, the first attempt already
@@ -87,6 +89,11 @@ impl ControlService {
             Ok(service) if service.phase() != Phase::Idle && !service.has_rollback_status() => Cause::Undo,
             _ => Cause::SideEffect,
         };
+        let is_new_spec = !(request.promote || request.abort || request.rollback);
+        let previous_spec = stored_service.iter().filter(|_| request.rollback).flat_map(|it| it.previous_spec.clone());
+        let inventory = self
+            .inventory_for(&Vec::from_iter(new_spec.iter().filter(|_| is_new_spec).cloned().chain(previous_spec)))
+            .await?;
         if let (Ok(new_spec), Ok(stored_service)) = (&new_spec, stored_service) {
             self.wait_for_free_ports(&new_spec.endpoint.ports, Some(&stored_service.id)).await;
         }
@@ -114,6 +121,10 @@ impl ControlService {
                 self.check_breaks_no_route(view, &updated_service).map_err(|error| {
                     if request.abort || request.rollback { rollback_error(&stored_service, &error) } else { error }
                 })?;
+                // An unfinished update can always be undone.
+                if cause != Cause::Undo {
+                    self.check_data_rules(view, &inventory, &updated_service)?;
+                }
                 let rollback_record = view.record_job_rollback(&updated_service).filter(|_| request.rollback);
                 let service_id = updated_service.id.clone();
                 let login_removals: Vec<_> = logins::remove_unused_credentials(view, Some(&updated_service)).collect();
@@ -252,8 +263,13 @@ impl ControlService {
         // The default maximum restart delay is stored explicitly, because a stored service without one does not back off.
         let restart_policy = spec.task.restart.get_or_insert_default();
         restart_policy.delay_max_ns.get_or_insert(RESTART_DELAY_MAX_DEFAULT_NS);
-        let mut service =
-            Service { id: service_id.into(), spec, spec_version: view.version() + 1, ..Service::default() };
+        let mut service = Service {
+            id: service_id.into(),
+            spec,
+            spec_version: view.version() + 1,
+            no_default_volume_affinity: view.has_no_default_volume_affinity(),
+            ..Service::default()
+        };
         start_or_schedule_job(&mut service, None, false, now_ns);
         super::proxy_options::check_task_secrets(view, &service.spec)?;
         let route_ports = self.check_routes(view, &service, release_services)?;

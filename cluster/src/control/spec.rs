@@ -13,9 +13,9 @@ use crate::api;
 use crate::error::Error;
 use crate::model::calendar::Calendar;
 use crate::model::{
-    Affinity, Annotations, Balance, BlobKind, ContainerSpec, EndpointMode, EndpointSpec, Mode, PREDEFINED_NETWORKS,
-    Placement, ResourceRequirements, Resources, SPEC_BYTES_MAX, ServiceSpec, TaskSpec, UpdateConfig,
-    check_blob_references, constraints,
+    Affinity, Annotations, Balance, BlobKind, ContainerSpec, DATA_LABEL, DataLabel, EndpointMode, EndpointSpec, Mode,
+    PREDEFINED_NETWORKS, Placement, ResourceRequirements, Resources, SPEC_BYTES_MAX, ServiceSpec, TaskSpec,
+    UpdateConfig, check_blob_references, constraints,
 };
 use crate::store::View;
 
@@ -111,7 +111,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, service_id: Opt
     }
     check_job_spec(spec)?;
     check_single_requires_replicated(spec)?;
-    check_volume_affinity(spec)?;
+    check_data_labels(spec)?;
     super::backups::check_volume_settings(view, spec)?;
     dependencies::resolve_dependencies(view, spec, service_id)?;
     check_autoscale(spec)?;
@@ -154,14 +154,16 @@ fn check_single_requires_replicated(spec: &ServiceSpec) -> Result<(), Error> {
     }
 }
 
-fn check_volume_affinity(spec: &ServiceSpec) -> Result<(), Error> {
-    match spec.mode {
-        _ if !spec.volume_affinity => Ok(()),
-        Mode::Replicated(_) if spec.task.has_writable_local_volumes() => Ok(()),
-        Mode::Replicated(_) => Err(invalid_argument_error(
-            "volume-affinity needs a local volume that is named and writable: add --mount source=NAME,target=PATH",
-        )),
-        _ => Err(invalid_argument_error("volume-affinity can only be used with replicated mode")),
+fn check_data_labels(spec: &ServiceSpec) -> Result<(), Error> {
+    let volume_labels = spec.task.container.mounts.iter().map(|mount| &mount.volume_labels);
+    let mut values = volume_labels
+        .chain([&spec.annotations.labels, &spec.task.container.labels])
+        .filter_map(|it| it.get(DATA_LABEL));
+    match values.find(|value| DataLabel::parse(value).is_none()) {
+        Some(value) => Err(invalid_argument_error(format!(
+            "invalid label {DATA_LABEL}={value}: use disposable, shared or separate"
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -183,6 +183,7 @@ fn carry_service_settings_into_rollback(
         &current_spec.move_volumes_on_drain,
         &new_spec.move_volumes_on_drain,
     );
+    copy_if_changed(&mut rollback_spec.no_single, &current_spec.no_single, &new_spec.no_single);
     copy_if_changed(&mut rollback_spec.backups, &current_spec.backups, &new_spec.backups);
     copy_changed_routes(&mut rollback_spec.routes, &current_spec.routes, &new_spec.routes);
     copy_changed_ports(&mut rollback_spec.endpoint.ports, &current_spec.endpoint.ports, &new_spec.endpoint.ports);

@@ -16,11 +16,11 @@ use crate::api::{
     VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
 };
 use crate::error::Error;
-use crate::inventory::Inventory;
-use crate::model::{Node, NodeState, Service, ServiceSpec};
+use crate::inventory::{Admission, Inventory, directories_of};
+use crate::model::{Node, NodeState, Service, ServiceSpec, is_directory};
 use crate::scheduler::preview;
 use crate::store::{View, create, update};
-use crate::volumes::requests::plan_operations;
+use crate::volumes::requests::{find_missing_directory, plan_operations};
 use crate::volumes::role::backup_role;
 use crate::volumes::{backup_health, existing, with_current_copies};
 
@@ -54,19 +54,50 @@ delegate_unary! {
 }
 
 impl ControlService {
-    async fn refresh_inventory(&self) -> Result<Inventory, Error> {
-        let inventory = self.stop.run_until_cancelled(self.inventory.refresh(self.store.as_ref())).await;
+    async fn refresh_inventory(&self, specs: &[ServiceSpec]) -> Result<Inventory, Error> {
+        let directories =
+            specs.iter().flat_map(|spec| directories_of(&Service { spec: spec.clone(), ..Service::default() }));
+        let refresh = self.inventory.refresh(self.store.as_ref(), directories.collect());
+        let inventory = self.stop.run_until_cancelled(refresh).await;
         inventory.ok_or_else(|| Status::unavailable("the leader has changed: try again").into())
+    }
+
+    /// The inventory for judging these specs. The nodes are asked again only if a spec has new mounts or more replicas on them.
+    pub(super) async fn inventory_for(&self, specs: &[ServiceSpec]) -> Result<Inventory, Error> {
+        let view = self.store.view();
+        let needs_reports = |spec: &ServiceSpec| match view.existing_service(&spec.annotations.name) {
+            Some(old) if old.spec.task.container.mounts != spec.task.container.mounts => old.has_volumes(),
+            Some(old) if old.most_replicas() > 1 || old.spec.mode == spec.mode => false,
+            _ => spec.task.data_mounts().next().is_some(),
+        };
+        // A dry run has asked before its first change.
+        match specs.iter().any(needs_reports) && self.trial_addresses.is_none() {
+            true => self.refresh_inventory(specs).await,
+            false => Ok(self.inventory.get()),
+        }
+    }
+
+    /// Refuses a new or changed service that would endanger data. A dry run judges its changes together, at its end.
+    pub(super) fn check_data_rules(&self, view: &View, inventory: &Inventory, service: &Service) -> Result<(), Error> {
+        if self.trial_addresses.is_some() || service.spec.task.container.mounts.is_empty() {
+            return Ok(());
+        }
+        let (mut changed, now_ns) = (view.clone(), self.env.clock.now_ns());
+        let write = if view.services().contains_key(&service.id) { update } else { create };
+        changed.apply_speculatively(&[write(service.clone())], now_ns);
+        Admission::new([view, &changed], inventory, None, now_ns)
+            .refusal(&service.id)
+            .map_or(Ok(()), |it| Err(Error::conflict(it)))
     }
 
     async fn check_volumes(&self, request: CheckVolumesRequest) -> Result<CheckVolumesResponse, Error> {
         let view = self.read_linearizable_view().await?;
-        let has_volumes = |spec: &ServiceSpec| spec.task.data_mounts().next().is_some();
         let mut services = request.services.iter().filter_map(|reference| refs::resolve_service(&view, reference).ok());
-        if request.specs.is_empty() && !services.any(|service| has_volumes(&service.spec)) {
+        if request.specs.is_empty() && !services.any(|service| service.has_volumes()) {
             return Ok(CheckVolumesResponse::default());
         }
-        let (inventory, now_ns) = (self.refresh_inventory().await?, self.env.clock.now_ns());
+        let specs = Vec::from_iter(request.specs.iter().cloned().map(ServiceSpec::from));
+        let (inventory, now_ns) = (self.refresh_inventory(&specs).await?, self.env.clock.now_ns());
         let view = self.store.view();
         let warnings = self.env.run_blocking(move || preview(&with_current_copies(&view), &inventory, request, now_ns));
         Ok(CheckVolumesResponse { warnings: warnings.await.map_err(|_| Status::internal("cannot check the volumes"))? })
@@ -82,7 +113,7 @@ impl ControlService {
     }
 
     async fn use_existing(&self, request: AcceptLossRequest) -> Result<AcceptLossResponse, Error> {
-        let inventory = self.refresh_inventory().await?;
+        let inventory = self.refresh_inventory(&[]).await?;
         let notes = self.decide_and_commit(|view| {
             existing::choose(view, &inventory, &request.volume, resolve_current_node(view, &request.from)?)
         });
@@ -105,10 +136,20 @@ impl ControlService {
         if VolumeOperationKind::try_from(request.kind).is_err() {
             return Err(Error::not_supported("the leader does not know this volume operation: upgrade it"));
         }
+        // The IDs of directories sort first.
+        let has_directories = self.store.view().volume_copies().keys().next().is_some_and(|id| is_directory(id));
+        let inventory = match request.kind() == VolumeOperationKind::Move && has_directories {
+            true => self.refresh_inventory(&[]).await?,
+            false => Inventory::default(),
+        };
         let ids = self.decide_and_commit(|view| {
             let view = &with_current_copies(view);
             let nodes = (resolve_current_node(view, &request.from)?, resolve_current_node(view, &request.to)?);
             let planned_operations = plan_operations(view, &request, nodes, self.env.clock.now_ns())?;
+            let obstacle = planned_operations
+                .iter()
+                .find_map(|it| find_missing_directory(view, &inventory, &it.volumes, &it.source, &it.destination));
+            obstacle.map_or(Ok(()), |reason| Err(Error::conflict(reason)))?;
             let assign_id = |operation| {
                 let operation_id = self.env.random.id();
                 (create(VolumeOperation { id: operation_id.clone(), ..operation }), operation_id)
@@ -173,18 +214,10 @@ pub(super) fn resolve_current_node<'a>(view: &'a View, reference: &str) -> Resul
 }
 
 fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
-    // Read the default volume affinity from the cluster spec, because a service's copy of it may not have been updated yet.
-    let default_volume_affinity = view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
     let users = view.recorded_users(copy).into_iter().map(|(service, slot)| VolumeUser {
         service: service.name().to_owned(),
         slot,
-        has_affinity: Service {
-            default_volume_affinity,
-            pinned_by_operation: service.pinned_by_operation,
-            ..Service::default()
-        }
-        .has_volume_affinity_with(&service.spec),
-        moves_on_drain: service.has_volume_affinity() && service.spec.move_volumes_on_drain,
+        has_affinity: service.data_sources(slot, view.node(&copy.node_id)).iter().any(|it| it.name == copy.name),
     });
     VolumeStatus {
         users: users.collect(),

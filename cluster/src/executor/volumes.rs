@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use async_trait::async_trait;
 
 use super::{Duplex, ExecutorError};
-use crate::api::{FoundVolume, KeptVolumes, VolumeStep, VolumeStepResult};
+use crate::api::{FoundVolume, ReportVolumesRequest, VolumeStep, VolumeStepResult};
 
 /// A node's volumes.
 #[async_trait]
@@ -36,11 +36,11 @@ pub trait VolumeHost: Send + Sync + 'static {
         caller_node: &str,
     ) -> Result<Box<dyn Duplex>, ExecutorError>;
 
-    /// Lists the node's volumes by name, after storing which ones a prune must keep if that has changed.
+    /// Lists the node's volumes by name and the requested directories by path, after storing which ones a prune must keep if that has changed.
     ///
     /// # Errors
     /// The volumes cannot be listed. The leader then treats them as unknown.
-    async fn report_volumes(&self, _kept: Option<KeptVolumes>) -> Result<BTreeMap<String, FoundVolume>, ExecutorError> {
+    async fn report_volumes(&self, _: ReportVolumesRequest) -> Result<BTreeMap<String, FoundVolume>, ExecutorError> {
         Err(ExecutorError::Fatal("this executor does not list its volumes".to_owned()))
     }
 }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::kept::kept_names;
+use super::kept::{asked_directories, kept_names};
 use super::placement::awaited_version;
-use super::{Entry, Inventory, SharedInventory, Volumes, is_asked};
-use crate::api::KeptVolumes;
+use super::{Entry, Inventory, SharedInventory, Volumes, displaced_slots, is_asked};
+use crate::api::{KeptVolumes, ReportVolumesRequest};
 use crate::data_guard::waits_for_data;
 use crate::model::NodeId;
 use crate::store::View;
@@ -18,13 +18,19 @@ const PERIOD: Duration = Duration::from_secs(30);
 pub(crate) const ROUND: Duration = Duration::from_secs(2);
 const CONCURRENT_NODES: usize = 64;
 
-/// The reasons to keep volumes, by their names.
-type Names = Arc<BTreeMap<String, String>>;
+/// What the nodes are told and asked.
+#[derive(Default, PartialEq)]
+struct Questions {
+    /// The reasons to keep volumes, by their names.
+    kept: BTreeMap<String, String>,
+    directories: BTreeSet<String>,
+}
+
+type Names = Arc<Questions>;
 
 pub(crate) struct Request {
     pub node_id: NodeId,
-    /// `None` if the node has it already.
-    pub kept: Option<KeptVolumes>,
+    pub message: ReportVolumesRequest,
     entry: Entry,
     /// Whether something waits for the answer, even if it is the same as before.
     is_awaited: bool,
@@ -42,7 +48,7 @@ struct LastRequest {
 pub(crate) struct Collector {
     inventory: SharedInventory,
     /// The kept names, and the state from which they come.
-    names: Option<([u64; 5], Names)>,
+    names: Option<([u64; 3], Names)>,
     last: BTreeMap<NodeId, LastRequest>,
     busy_nodes: BTreeSet<NodeId>,
 }
@@ -53,15 +59,14 @@ impl Collector {
     }
 
     /// Returns the same allocation for as long as the names are the same.
-    fn current_names(&mut self, view: &View, inventory: &Inventory, elapsed: Duration) -> Names {
-        // Unused volumes count too. They are read when a node first reports, and once in a period.
+    fn current_names(&mut self, view: &View, inventory: &Inventory) -> Names {
         let releases = view.latest_releases().map(|it| it.number << 8 | u64::from(it.state.unsigned_abs())).sum();
-        let (reports, period) = (inventory.reports(view).count() as u64, elapsed.as_secs() / PERIOD.as_secs());
-        let state = [view.services_version(), inventory.refreshes, releases, reports, period];
+        let state = [view.services_version(), inventory.refreshes, releases];
         let names = match self.names.take() {
             Some((earlier_state, names)) if earlier_state == state => names,
             earlier => {
-                let names = Arc::new(kept_names(view, inventory));
+                let names =
+                    Arc::new(Questions { kept: kept_names(view), directories: asked_directories(view, inventory) });
                 earlier.map(|(_, earlier)| earlier).filter(|earlier| *earlier == names).unwrap_or(names)
             }
         };
@@ -71,8 +76,9 @@ impl Collector {
     /// The requests to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
     pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Request> {
         let inventory = self.inventory.get();
-        let names = self.current_names(view, &inventory, elapsed);
+        let names = self.current_names(view, &inventory);
         let awaited_version = view.unassigned_tasks().filter_map(|task| awaited_version(view, task)).max();
+        let displaced = displaced_slots(view);
         let waiting_tasks = view.unassigned_tasks().filter(|task| waits_for_data(task));
         let awaited_volumes: BTreeSet<String> = waiting_tasks.flat_map(|task| task.volume_names(None)).collect();
         if self.last.len() > view.nodes().len() {
@@ -86,26 +92,29 @@ impl Collector {
                 continue;
             }
             let entry = inventory.nodes.get(&node.id);
+            let awaited_version =
+                displaced.iter().filter(|it| it.node.id == node.id).map(|it| it.version).max().max(awaited_version);
             let is_awaited =
                 entry.is_none_or(|it| Some(it.version) < awaited_version || it.refresh < inventory.refreshes);
             let last = self.last.entry(node.id.clone()).or_default();
             let is_informed = Arc::ptr_eq(&last.names, &names) && last.node_since_ns == node.status.since_ns;
             let interval = match last.failures {
                 0 if awaited_volumes.iter().any(|name| inventory.volume(&node.id, name).is_some()) => ROUND,
-                0 if names.is_empty() => Duration::MAX,
+                0 if *names == Questions::default() => Duration::MAX,
                 0 => PERIOD,
                 failures => PERIOD.min(ROUND * (1 << (failures - 1).min(4))),
             };
             if !is_awaited && is_informed && elapsed.saturating_sub(last.at) < interval {
                 continue;
             }
-            let kept = (!is_informed || last.failures > 0).then(|| KeptVolumes { names: BTreeMap::clone(&names) });
+            let kept = (!is_informed || last.failures > 0).then(|| KeptVolumes { names: names.kept.clone() });
+            let message = ReportVolumesRequest { kept, directories: names.directories.iter().cloned().collect() };
             (last.names, last.at, last.node_since_ns) = (names.clone(), elapsed, node.status.since_ns);
             let entry = Entry { version: view.version(), refresh: inventory.refreshes, ..Entry::default() };
             // The task of a changed service may begin to wait while the request is under way.
             let is_awaited = is_awaited || inventory.reported_version(&node.id) < view.services_version();
             self.busy_nodes.insert(node.id.clone());
-            requests.push(Request { node_id: node.id.clone(), kept, entry, is_awaited });
+            requests.push(Request { node_id: node.id.clone(), message, entry, is_awaited });
         }
         requests
     }

@@ -1,66 +1,88 @@
-//! The rule for deletion: no prune removes a volume that a service's spec names.
+//! The rule for deletion: no command removes a volume that a service's spec names.
 //!
 //! That includes an outdated copy. A higher generation elsewhere does not prove that its writes are there: a restore raises it too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_common::names::image_volume_name;
 
-use super::{DataMap, Inventory};
+use super::Inventory;
 use crate::api::{Platform, VolumeCopy};
-use crate::model::{Node, NodeDescription, Service, TaskSpec};
+use crate::model::{DataLabel, Mount, Node, NodeDescription, Service, ServiceSpec, is_directory};
 use crate::releases::pending_specs;
 use crate::store::View;
 
 /// The maximum number of slots that a message lists by name.
 const NAMED_SLOTS_MAX: usize = 3;
+/// The nodes are asked about the directories of this many new slots of a service.
+const TEMPLATE_SLOTS_MAX: u64 = 100;
 
-/// The names of the data volumes in one of a service's specs, with `*` for the part that depends on the slot or the node.
-pub(super) fn name_patterns<'a>(service: &'a Service, spec: &'a TaskSpec) -> impl Iterator<Item = String> + 'a {
-    let expand = |source: &str, slot: u64| {
+/// The name that a source of a service has, with `*` for the part that depends on the slot or the node.
+pub(super) fn name_pattern(service: &Service, source: &str) -> Option<String> {
+    if !source.contains("{{") {
+        return Some(source.to_owned());
+    }
+    let expand = |slot: u64| {
         let (hostname, architecture) = (slot.to_string(), slot.to_string());
         let platform = Some(Platform { architecture, ..Platform::default() });
         let description = Some(NodeDescription { hostname, platform, ..NodeDescription::default() });
         let node = Node { id: slot.to_string().into(), description, ..Node::default() };
-        Some(service.sample_task(slot).volume_name(source, Some(&node))?.into_owned())
+        service.expand_source(source.into(), slot, Some(&node))
     };
-    spec.data_mounts().filter_map(move |mount| {
-        if !mount.source.contains("{{") {
-            return Some(mount.source.clone());
-        }
-        // Two expansions that have no digit in common at either end.
-        let (one, other) = (expand(&mount.source, 1)?, expand(&mount.source, 9_876_543_210)?);
-        let prefix: String = one.chars().zip(other.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect();
-        let suffix = one.chars().rev().zip(other.chars().rev()).map_while(|(a, b)| (a == b).then_some(a)).collect_vec();
-        Some(if one == other { one } else { format!("{prefix}*{}", String::from_iter(suffix.iter().rev())) })
-    })
+    // Two expansions that have no digit in common at either end.
+    let (one, other) = (expand(1)?, expand(9_876_543_210)?);
+    let prefix: String = one.chars().zip(other.chars()).map_while(|(a, b)| (a == b).then_some(a)).collect();
+    let suffix = one.chars().rev().zip(other.chars().rev()).map_while(|(a, b)| (a == b).then_some(a)).collect_vec();
+    Some(if one == other { one.into_owned() } else { format!("{prefix}*{}", String::from_iter(suffix.iter().rev())) })
 }
 
-/// For [`KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes. So does the unused volume
-/// that a service's volume may have replaced.
-pub(super) fn kept_names(view: &View, inventory: &Inventory) -> BTreeMap<String, String> {
-    let (data, mut names) = (DataMap::new(view, inventory), BTreeMap::new());
+/// For [`crate::api::KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes.
+pub(super) fn kept_names(view: &View) -> BTreeMap<String, String> {
+    let mut names = BTreeMap::new();
     let pending = Vec::from_iter(pending_specs(view).map(|spec| Service { spec, ..Service::default() }));
     let existing = view.services().values().map(AsRef::as_ref).filter(|service: &&Service| !service.pending_delete);
     for service in pending.iter().chain(existing) {
-        let slots = service.spec.task.data_mounts().take(1).flat_map(|_| data.slots_of(service).into_iter().chain([1]));
-        for slot in slots.unique() {
-            for name in service.sample_task(slot).writable_volume_names(None) {
-                let old_names =
-                    data.older_predecessors(service, slot, &name).filter(|it| !names.contains_key(*it)).collect_vec();
-                let reason = || format!("it may have the data from before volume {name} of service {}", service.name());
-                names.extend(old_names.into_iter().map(|old_name| (old_name.to_owned(), reason())));
-            }
+        let name = service.name();
+        // Turning affinity off does not make a volume a cache that may be removed.
+        let is_cache =
+            |mount: &&Mount| !service.ignores_data() && service.data_label(Some(mount)) == Some(DataLabel::Disposable);
+        let patterns_of = |spec: &ServiceSpec| {
+            spec.task
+                .data_mounts()
+                .filter(|it| !is_cache(it))
+                .filter_map(|mount| name_pattern(service, &mount.source))
+                .collect_vec()
+        };
+        for pattern in service.previous_spec.iter().flat_map(patterns_of) {
+            names.entry(pattern).or_insert_with(|| format!("a rollback of service {name} would mount it"));
         }
         let reason = || match service.id.is_empty() {
-            true => format!("a release gives it to service {}", service.name()),
-            false => format!("service {} mounts it", service.name()),
+            true => format!("a release gives it to service {name}"),
+            false => format!("service {name} mounts it"),
         };
-        for spec in std::iter::once(&service.spec).chain(&service.previous_spec) {
-            names.extend(name_patterns(service, &spec.task).map(|pattern| (pattern, reason())));
-        }
+        let image_volumes = service.image_volumes.iter().map(|target| image_volume_name(&format!("{name}.*"), target));
+        names.extend(patterns_of(&service.spec).into_iter().chain(image_volumes).map(|pattern| (pattern, reason())));
     }
     names
+}
+
+/// The host directories that a service's slots mount, for [`crate::api::ReportVolumesRequest::directories`].
+pub(crate) fn directories_of(service: &Service) -> Vec<String> {
+    let has_template = service.spec.task.container.mounts.iter().any(|mount| mount.source.contains("{{"));
+    let last_slot = if has_template { service.most_replicas().clamp(1, TEMPLATE_SLOTS_MAX) } else { 1 };
+    let slots = (1..=last_slot).chain(service.volume_nodes.keys().copied().filter(|_| has_template));
+    slots
+        .flat_map(|slot| service.data_sources(slot, None))
+        .map(|it| it.name)
+        .filter(|name| is_directory(name))
+        .collect()
+}
+
+/// The directories that every node is asked about.
+pub(super) fn asked_directories(view: &View, inventory: &Inventory) -> BTreeSet<String> {
+    let services = view.services().values().filter(|it| !it.pending_delete && !it.spec.mode.is_global());
+    services.flat_map(|it| directories_of(it)).chain(inventory.planned_directories.iter().flatten().cloned()).collect()
 }
 
 impl View {

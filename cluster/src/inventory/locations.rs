@@ -4,9 +4,9 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Inventory;
-use super::predecessors::ByKey;
-use crate::api::{DataIdentity, FoundMount, FoundVolume, VolumeCopy};
-use crate::model::{Node, Service, Task};
+use crate::api::{DataIdentity, DataProblem, FoundMount, FoundVolume, VolumeCopy, matches_volume_pattern};
+use crate::model::one_off::is_one_off;
+use crate::model::{DataLabel, Node, Service, ServiceSpec, Task};
 use crate::store::{ServiceSlot, View};
 
 /// The nodes and slots of assigned tasks, by volume name.
@@ -23,8 +23,12 @@ pub(crate) struct Location<'a> {
     pub slots: BTreeSet<(&'a str, u64)>,
     /// Those of `slots` that still mount it.
     pub users: Vec<ServiceSlot<'a>>,
-    /// Whether it has files, may have some, or is about to get some.
+    /// Whether it has files, or had some that are not known to be gone on purpose.
+    pub may_have_files: bool,
+    /// Whether it may have files, or has users.
     pub has_data: bool,
+    /// Those of `users` that are pinned to it or have a task on it.
+    pub holders: Vec<&'a Service>,
     /// Whether another copy has replaced it.
     pub is_outdated: bool,
 }
@@ -49,6 +53,20 @@ impl<'a> Location<'a> {
     }
 }
 
+/// A service's mount that is not disposable.
+pub(super) struct Mounted<'a> {
+    pub service: &'a Service,
+    pub is_writable: bool,
+    pub label: Option<DataLabel>,
+}
+
+/// The mounts by the names that they have, and by the patterns of those that depend on the slot or the node.
+#[derive(Default)]
+struct Mounts<'a> {
+    by_name: BTreeMap<String, Vec<Mounted<'a>>>,
+    by_pattern: Vec<(String, Mounted<'a>)>,
+}
+
 /// Where the volumes are, at one version of the store and the inventory.
 pub(crate) struct DataMap<'a> {
     pub view: &'a View,
@@ -56,35 +74,47 @@ pub(crate) struct DataMap<'a> {
     claims: OnceCell<Claims<'a>>,
     /// The claims of tasks that the view does not show as assigned yet.
     new_claims: Claims<'a>,
-    /// The patterns of the names that services mount now, each with its service.
-    patterns: OnceCell<Vec<(String, &'a Service)>>,
-    pub(super) by_key: OnceCell<ByKey<'a>>,
+    mounts: OnceCell<Mounts<'a>>,
+    planned_specs: OnceCell<Vec<ServiceSpec>>,
 }
 
 impl<'a> DataMap<'a> {
     pub(crate) fn new(view: &'a View, inventory: &'a Inventory) -> Self {
-        let (claims, patterns, by_key) = Default::default();
-        Self { view, inventory, claims, new_claims: Claims::new(), patterns, by_key }
+        let (claims, mounts, planned_specs) = Default::default();
+        Self { view, inventory, claims, new_claims: Claims::new(), mounts, planned_specs }
     }
 
     fn services(&self) -> impl Iterator<Item = &'a Service> + use<'a> {
         let services = self.view.services().values().map(AsRef::as_ref);
-        services
-            .filter(|service: &&Service| !service.pending_delete && service.spec.task.data_mounts().next().is_some())
+        services.filter(|service: &&Service| !service.pending_delete && service.has_volumes())
     }
 
-    /// The services whose current specs name a volume.
-    pub(super) fn services_mounting(&self, name: &str) -> impl Iterator<Item = &'a Service> {
-        let patterns = self.patterns.get_or_init(|| {
-            let patterns_of = |service: &'a Service| {
-                super::kept::name_patterns(service, &service.spec.task).map(move |pattern| (pattern, service))
-            };
-            self.services().flat_map(patterns_of).collect()
+    /// The mounts of a name in the services' current specs.
+    pub(super) fn mounts_of(&self, name: &str) -> impl Iterator<Item = &Mounted<'a>> {
+        let mounts = self.mounts.get_or_init(|| {
+            let mut mounts = Mounts::default();
+            for service in self.services().filter(|it| !is_one_off(&it.spec.annotations)) {
+                for (mount, source) in service.spec.task.recorded_mounts() {
+                    let mounted =
+                        Mounted { service, is_writable: !mount.read_only, label: service.data_label(Some(mount)) };
+                    match super::kept::name_pattern(service, &source)
+                        .filter(|_| mounted.label != Some(DataLabel::Disposable))
+                    {
+                        Some(pattern) if pattern.contains('*') => mounts.by_pattern.push((pattern, mounted)),
+                        Some(name) => mounts.by_name.entry(name).or_default().push(mounted),
+                        None => {}
+                    }
+                }
+            }
+            mounts
         });
-        patterns
-            .iter()
-            .filter(move |(pattern, _)| crate::api::matches_volume_pattern(pattern, name))
-            .map(|(_, service)| *service)
+        let by_pattern = mounts.by_pattern.iter().filter(move |(pattern, _)| matches_volume_pattern(pattern, name));
+        mounts.by_name.get(name).into_iter().flatten().chain(by_pattern.map(|(_, mounted)| mounted))
+    }
+
+    /// The specs that unfinished releases have yet to apply.
+    pub(super) fn planned_specs(&self) -> &[ServiceSpec] {
+        self.planned_specs.get_or_init(|| crate::releases::waiting_specs(self.view).collect())
     }
 
     /// Counts a task that has just been assigned.
@@ -103,14 +133,40 @@ impl<'a> DataMap<'a> {
             let location = by_node.entry(&copy.node_id).or_default();
             (location.record, location.hostname) = (Some(copy), &copy.hostname);
             (location.slots, location.users) = (copy.parsed_slots().collect(), view.recorded_users(copy));
-            (location.has_data, location.is_outdated) = (!is_known, view.is_superseded(copy));
+            let has_problem = copy.is_unconfirmed || view.probed_problem(copy) != DataProblem::None;
+            location.may_have_files = !is_known || has_problem && !copy.slots.is_empty();
+            location.is_outdated = view.is_superseded(copy);
+            let is_pinned =
+                |(user, slot): &&ServiceSlot<'a>| user.node_holding_slot_volumes(*slot) == Some(&copy.node_id);
+            location.holders = location.users.iter().filter(is_pinned).map(|(user, _)| *user).collect();
         }
-        let reports = Vec::from_iter(inventory.reports(view).filter_map(|(node, all)| Some((node, all.get(name)?))));
-        for (node, volume) in &reports {
-            let location = by_node.entry(&node.id).or_default();
-            location.found = Some(*volume);
-            // The same device on several nodes is shared storage, such as NFS.
-            location.has_data |= volume.has_files || volume.has_device && reports.len() == 1;
+        for (node, volume) in
+            inventory.reports(view).filter_map(|(node, _)| Some((node, inventory.volume(&node.id, name)?)))
+        {
+            if by_node.contains_key(node.id.as_str()) || !inventory.was_moved_away(view, &node.id, name) {
+                let location = by_node.entry(&node.id).or_default();
+                location.found = Some(volume);
+                location.may_have_files |= volume.has_files;
+            }
+        }
+        // Jobs have no records. One that has ended since its node's last report may have left files.
+        for job in self.mounts_of(name).filter(|it| it.is_writable && it.service.spec.mode.is_job()) {
+            for task in
+                view.tasks_of_service(&job.service.id).filter(|task| task.has_started() && !task.is_on_its_node())
+            {
+                let is_unreported = |node: &&Node| {
+                    !node.has_left()
+                        && (!inventory.is_known(node) && inventory.volume(&node.id, name).is_none()
+                            || inventory.reported_version(&node.id) < task.meta.version)
+                };
+                if let Some(node) = view
+                    .node_of(task)
+                    .filter(is_unreported)
+                    .filter(|node| task.volume_names(Some(node)).iter().any(|it| it == name))
+                {
+                    by_node.entry(&node.id).or_default().may_have_files = true;
+                }
+            }
         }
         let claims = self.claims.get_or_init(|| {
             let mut claims = Claims::new();
@@ -123,6 +179,7 @@ impl<'a> DataMap<'a> {
             let location = by_node.entry(&node.id).or_default();
             location.slots.insert((service.name(), *slot));
             location.users.push((*service, *slot));
+            location.holders.push(service);
         }
         let identity_of = |it: &Location<'a>| -> Option<&'a DataIdentity> {
             it.record.and_then(|copy| view.data_identity(copy)).or(it.found.and_then(|found| found.identity.as_ref()))
@@ -131,7 +188,7 @@ impl<'a> DataMap<'a> {
         let complete = |(node_id, mut location): (&'a str, Location<'a>)| {
             location.node_id = node_id;
             location.hostname = view.node(node_id).map_or(location.hostname, Node::hostname);
-            location.has_data |= !location.users.is_empty();
+            location.has_data = location.may_have_files || !location.users.is_empty();
             let is_behind =
                 |own: &DataIdentity| identities.iter().any(|it| it.id == own.id && it.generation > own.generation);
             location.is_outdated |= location.slots.is_empty() && identity_of(&location).is_some_and(is_behind);
@@ -149,7 +206,13 @@ impl<'a> DataMap<'a> {
 
 fn add_claim<'a>(view: &'a View, claims: &mut Claims<'a>, task: &Task) {
     let Some((node, service)) = view.node(&task.node_id).zip(view.services().get(&task.service_id)) else { return };
-    for name in task.volume_names(Some(node)) {
+    let sources = service.data_sources(task.slot, Some(node));
+    // A disposable mount draws no other service to its node.
+    let is_disposable = |name: &String| {
+        service.mounts_volume(&service.spec.task, task.slot, name, Some(node))
+            && sources.iter().all(|it| it.name != *name)
+    };
+    for name in task.volume_names(Some(node)).into_iter().filter(|name| !is_disposable(name)) {
         claims.entry(name).or_default().push((node, (service, task.slot)));
     }
 }

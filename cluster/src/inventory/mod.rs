@@ -1,15 +1,16 @@
-//! What is on the nodes' disks, and what follows from it: where a task runs, what it is warned of, and what a prune keeps.
+//! What is on the nodes' disks, and what follows from it: where a task runs, which change is refused, and what a prune keeps.
 //!
 //! The inventory is in the leader's memory only. A node that is down or does not answer is *unknown*: its last
 //! report and the store's records still count as data there, and the lack of a report proves nothing. `docs/design/volumes.md` has the rules.
 
+mod admission;
 pub(crate) mod collector;
+mod displaced;
 mod findings;
 mod kept;
 mod locations;
 mod placement;
-mod predecessors;
-mod warnings;
+mod sharing;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,15 +18,18 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use tokio::sync::watch;
 
+pub(crate) use self::admission::Admission;
+pub(crate) use self::displaced::{Displaced, displaced_slots};
 pub(crate) use self::findings::find_problems;
+pub(crate) use self::kept::directories_of;
 pub(crate) use self::locations::DataMap;
 pub(crate) use self::placement::Choice;
-pub(crate) use self::predecessors::Likelihood;
-use crate::api::{FoundVolume, VolumeCopy};
-use crate::model::{Node, NodeId};
+pub(crate) use self::sharing::Limits;
+use crate::api::{FoundVolume, VolumeCopy, VolumeOperationKind};
+use crate::model::{Node, NodeId, is_directory};
 use crate::store::{Store, View};
 
-/// A node's volumes, by name.
+/// A node's volumes by name, and the sources of bind mounts by path.
 pub(crate) type Volumes = BTreeMap<String, FoundVolume>;
 
 /// The outcome of the last request to a node.
@@ -48,7 +52,12 @@ pub(crate) struct Inventory {
     pub is_collected: bool,
     /// How often a caller has asked for new reports.
     refreshes: u64,
+    /// The directories that the latest callers have asked about, because no stored spec names them yet.
+    planned_directories: imbl::Vector<Vec<String>>,
 }
+
+/// How many concurrent plans get an answer about their directories.
+const PLANS_MAX: usize = 16;
 
 /// Whether the leader asks this node for its volumes.
 fn is_asked(node: &Node) -> bool {
@@ -77,12 +86,18 @@ impl Inventory {
     }
 
     /// The version of the store when the node was last asked.
-    fn reported_version(&self, node_id: &str) -> u64 {
+    pub(crate) fn reported_version(&self, node_id: &str) -> u64 {
         self.nodes.get(node_id).map_or(0, |entry| entry.version)
     }
 
-    pub(crate) fn volume(&self, node_id: &str, name: &str) -> Option<&FoundVolume> {
+    /// What a node has reported under a name. A directory is reported even if it is missing.
+    pub(crate) fn report(&self, node_id: &str, name: &str) -> Option<&FoundVolume> {
         self.nodes.get(node_id)?.volumes.as_ref()?.get(name)
+    }
+
+    /// A node's volume, or its directory if that has files.
+    pub(crate) fn volume(&self, node_id: &str, name: &str) -> Option<&FoundVolume> {
+        self.report(node_id, name).filter(|found| found.has_files || !is_directory(name))
     }
 
     /// The last report of each node of the swarm. A node that has left does not return, so its disk counts where it is now.
@@ -100,7 +115,7 @@ impl Inventory {
         let reports = self.reports(view).filter(|(node, _)| self.is_known(node));
         let volumes =
             reports.flat_map(|(node, all)| all.iter().map(move |(name, volume)| (node, name.as_str(), volume)));
-        volumes.filter(|(_, _, volume)| volume.mounts.is_empty())
+        volumes.filter(|(_, name, volume)| volume.mounts.is_empty() && !is_directory(name))
     }
 
     /// Whether the node has reported, since the copy was last recorded, that it lacks the volume.
@@ -119,6 +134,14 @@ impl Inventory {
         operations.filter(|it| it.volumes.iter().any(|volume| volume == name)).all(|it| {
             it.has_ended() && it.cleanup_nodes.is_empty() && it.meta.unwrap_or_default().version <= reported_at
         })
+    }
+
+    /// Whether a move has taken the volume from the node since its last report.
+    fn was_moved_away(&self, view: &View, node_id: &str, name: &str) -> bool {
+        let mut moves = view
+            .operations()
+            .filter(|it| it.kind() == VolumeOperationKind::Move && it.has_switched && it.source == node_id);
+        moves.any(|it| it.volumes.iter().any(|volume| volume == name)) && !self.is_settled(view, node_id, name)
     }
 
     /// The node that has the newest state of a recorded copy's data, if that is another node and the state is no older than the record.
@@ -150,6 +173,12 @@ impl SharedInventory {
         Self(watch::Sender::new(Inventory { is_collected: true, ..Inventory::default() }))
     }
 
+    /// What `self` has now, for a caller that cannot wait for reports.
+    #[cfg(test)]
+    pub(crate) fn frozen(&self) -> Self {
+        Self(watch::Sender::new(self.get().without_waiting()))
+    }
+
     pub(crate) fn get(&self) -> Inventory {
         self.0.borrow().clone()
     }
@@ -167,12 +196,14 @@ impl SharedInventory {
         });
     }
 
-    /// Has all nodes asked again, and waits until each has answered or failed to.
-    pub(crate) async fn refresh(&self, store: &dyn Store) -> Inventory {
+    /// Has all nodes asked again, also about `directories`, and waits until each has answered or failed to.
+    pub(crate) async fn refresh(&self, store: &dyn Store, directories: Vec<String>) -> Inventory {
         let (mut changes, mut views, mut refresh) = (self.watch(), store.watch(), 0);
         self.0.send_modify(|inventory| {
             inventory.refreshes += 1;
             refresh = inventory.refreshes;
+            inventory.planned_directories.push_front(directories);
+            inventory.planned_directories.truncate(inventory.planned_directories.len().min(PLANS_MAX));
         });
         loop {
             let inventory = changes.borrow_and_update().clone();

@@ -15,10 +15,12 @@ mod cluster;
 pub mod constraints;
 mod convergence;
 mod convert;
+mod data;
 mod ids;
 mod log;
 mod network;
 mod node;
+pub(crate) mod one_off;
 mod option_secret;
 mod proxy;
 mod resources;
@@ -34,6 +36,8 @@ mod tunnel;
 mod update;
 mod volume;
 
+pub(crate) use self::data::DataSource;
+pub use self::data::{DATA_LABEL, DataLabel};
 pub(crate) use self::secret::{Blob, RESTART, is_in_place_on_change};
 pub use self::secret::{BlobReferenceError, blob_references, check_blob_references};
 pub(crate) use self::task_diff::NOT_ADJUSTED;
@@ -41,6 +45,8 @@ pub use self::task_diff::{is_dirty, within_new_limit};
 pub(crate) use self::task_diff::{is_on_ingress_network, ports_match, requires_replacement, updated_in_place};
 pub(crate) use self::task_reason::TaskReport;
 pub use self::task_reason::{TaskCause, TaskReason};
+pub(crate) use self::volume::source_name;
+pub use self::volume::{bound_device, is_directory};
 pub use crate::api::{
     AcmeChallenge, Annotations, AssignedBlob, Balance, BlobKind, BlobReference, ContainerHealth, ContainerSpec,
     ContainerStatus, Dependency, DependencyCondition, Device, HealthCheck, Hook, JobStatus, ListenedPort, Mount,

@@ -16,6 +16,8 @@ pub struct NodeSpec {
     pub desired_role: NodeRole,
     /// The node's availability for scheduling.
     pub availability: NodeAvailability,
+    /// What a drain does with a task that cannot run elsewhere.
+    pub drain_mode: crate::api::DrainMode,
 }
 
 /// A node's liveness, as seen by the leader.
@@ -123,6 +125,10 @@ impl Node {
     /// Whether the node has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
     pub(crate) fn has_registered(&self) -> bool {
         self.description.is_some() || self.status.since_ns != 0
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.spec.availability == NodeAvailability::Drain
     }
 
     /// Whether new tasks may be scheduled on the node.

@@ -25,6 +25,11 @@ pub enum Mode {
 }
 
 impl Mode {
+    /// Whether every node gets a task.
+    pub(crate) fn is_global(&self) -> bool {
+        matches!(self, Self::Global | Self::GlobalJob)
+    }
+
     /// Whether tasks run to completion.
     pub fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob(_) | Self::GlobalJob)
@@ -166,12 +171,14 @@ pub struct ServiceSpec {
     pub rebalance_parallelism: u64,
     /// Dependencies that must be met before the service's tasks start.
     pub after: Vec<Dependency>,
-    /// A slot's tasks stay on the node where its named volumes are.
+    /// Volume affinity was turned on explicitly, so the swarm's default does not turn it off.
     pub volume_affinity: bool,
     /// How an Engine API client wrote this spec. It has no effect, and managers do not read it.
     pub request_form: String,
-    /// Volume affinity was turned off explicitly, so no other setting enables it implicitly.
+    /// Volume affinity was turned off, which makes all the service's data disposable.
     pub no_volume_affinity: bool,
+    /// `single` was turned off explicitly, so shared storage does not imply it.
+    pub no_single: bool,
     /// Whether draining a node moves the volumes of this service's slots to another node.
     pub move_volumes_on_drain: bool,
     /// Scheduled backups of the service's volumes.
@@ -239,10 +246,12 @@ pub struct Service {
     pub volume_nodes: BTreeMap<u64, String>,
     /// The slots in `volume_nodes`, most recently used first; empty while that equals numeric order.
     pub volume_order: Vec<u64>,
-    /// A copy of the swarm's default volume affinity setting, if the service has volumes that it applies to.
-    pub default_volume_affinity: bool,
-    /// Whether a volume operation has stopped the service's tasks. From then on the service has volume affinity.
-    pub pinned_by_operation: bool,
+    /// A copy of the swarm's setting.
+    pub no_default_volume_affinity: bool,
+    /// The paths of the anonymous volumes to which the service's only replica has written.
+    pub image_volumes: Vec<String>,
+    /// The host name of each slot that has been pinned.
+    pub host_names: BTreeMap<u64, String>,
 }
 
 impl Service {
@@ -291,28 +300,6 @@ impl Service {
     /// Whether the service's tasks pull with these registry credentials, or will if its update is rolled back.
     pub(crate) fn uses_registry_login(&self, id: &str) -> bool {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
-    }
-
-    /// Whether the service has volumes and its tasks must stay on the nodes that hold them.
-    pub fn has_volume_affinity(&self) -> bool {
-        self.has_volume_affinity_with(&self.spec)
-    }
-
-    /// Whether the service would have volume affinity with `spec`.
-    pub(crate) fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
-        if spec.volume_affinity {
-            return spec.task.has_writable_local_volumes();
-        }
-        let is_affinity_implied =
-            self.default_volume_affinity || spec.move_volumes_on_drain || !spec.backups.is_empty();
-        !spec.no_volume_affinity
-            && matches!(spec.mode, Mode::Replicated(_))
-            && spec.task.data_mounts().any(|mount| self.pinned_by_operation || is_affinity_implied && !mount.read_only)
-    }
-
-    /// The node that holds a slot's volumes, if volume affinity applies.
-    pub(crate) fn node_holding_slot_volumes(&self, slot: u64) -> Option<&str> {
-        self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.has_volume_affinity())
     }
 
     /// The current iteration, if this is a job that has been started.

@@ -133,17 +133,6 @@ impl TaskSpec {
         self.single || self.writes_shared_mounts()
     }
 
-    /// Whether the task writes to node-local volumes that outlive it.
-    pub(crate) fn has_writable_local_volumes(&self) -> bool {
-        let is_writable_volume = |mount: &Mount| {
-            mount.r#type() == MountType::Volume
-                && !mount.source.is_empty()
-                && !mount.read_only
-                && matches!(mount.volume_driver.as_str(), "" | "local")
-        };
-        self.container.mounts.iter().any(is_writable_volume)
-    }
-
     /// The effective restart policy.
     pub(crate) fn restart_policy(&self) -> RestartPolicy {
         self.restart.unwrap_or_default()
@@ -263,8 +252,12 @@ pub struct Task {
     pub single_since: u64,
     /// The swarm's default log driver at task creation, used if the spec sets none.
     pub default_log_driver: Option<LogDriver>,
-    /// A warning, set if the slot's volume data is on a different node than the one this task was assigned to.
-    pub volume_warning: String,
+    /// Whether the service's data is disposable unless a mount says otherwise, so that its anonymous volumes go with the container.
+    pub is_disposable: bool,
+    /// A copy of [`super::Service::image_volumes`].
+    pub image_volumes: Vec<String>,
+    /// The host name that the slot's earlier tasks have had; empty if the node chooses one.
+    pub host_name: String,
 }
 
 impl Task {
@@ -402,13 +395,18 @@ impl Task {
     /// The value of `single_since` for a `--single` task that its node is not told to stop when no manager responds.
     pub(crate) const UNFENCED: u64 = u64::MAX;
 
+    /// Whether the task must not run twice: because its spec says so, or because it is the only writer on shared storage.
+    pub(crate) fn is_single(&self) -> bool {
+        self.spec.single || self.single_since != 0
+    }
+
     pub(crate) fn is_unfenced(&self) -> bool {
-        self.spec.single && self.single_since == Self::UNFENCED
+        self.single_since == Self::UNFENCED
     }
 
     /// Whether the task's node is known to stop it when no manager responds.
     pub(crate) fn stops_on_lease_expiry(&self) -> bool {
-        self.spec.single
+        self.is_single()
             && !self.is_unfenced()
             && (self.single_since == 0 || self.single_since == self.status.single_since)
     }
@@ -450,7 +448,9 @@ impl Task {
             meta: _,
             waits_for: _,
             waits_out: _,
-            volume_warning: _,
+            image_volumes: _,
+            is_disposable,
+            host_name,
             id: task_id,
             spec,
             spec_version,
@@ -475,7 +475,7 @@ impl Task {
         } = self;
         (
             (task_id, spec, spec_version, annotations, service_annotations, networks, endpoint),
-            (assigned_resources, default_log_driver, &status.details.expected_data),
+            (assigned_resources, default_log_driver, &status.details.expected_data, is_disposable, host_name),
             (service_id, slot, node_id, preferred_node, created_at_version, job_iteration),
             (desired_state, restarts_ns, not_before_ns, waiting_since_ns, failures, single_since),
         )

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{Mode, Node, NodeAvailability, NodeId, Service, ServiceId};
+use crate::model::{Node, NodeAvailability, NodeId, Service, ServiceId};
 use crate::reconciler::Decision;
 use crate::store::{ServiceGroup, View};
 
@@ -71,10 +71,10 @@ pub(super) fn services_affected_by_nodes(view: &View, changed_nodes: &BTreeSet<N
         |node: &&Arc<Node>| is_drained(node.spec.availability) || view.find_rejoined_node(&node.id).is_some();
     let drained_nodes = view.nodes().values().filter(is_vacated).map(|node| &node.id);
     let mut services = services_with_tasks_on(view, changed_nodes.iter().chain(drained_nodes));
-    let is_global = |service: &Service| matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
     let has_changed = |node: &String| changed_nodes.contains(node.as_str());
     let uses_changed_node = |service: &Service| service.volume_nodes.values().any(has_changed);
-    let global_or_pinned = view.services().values().filter(|service| is_global(service) || uses_changed_node(service));
+    let global_or_pinned =
+        view.services().values().filter(|service| service.spec.mode.is_global() || uses_changed_node(service));
     services.extend(global_or_pinned.map(|service| service.id.clone()));
     services
 }
@@ -101,7 +101,7 @@ pub(super) fn services_with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item 
 mod tests {
     use super::*;
     use crate::api::{StoreAction, StoreTransaction};
-    use crate::model::{Dependency, Node, ServiceSpec, Task};
+    use crate::model::{Dependency, Mode, Node, ServiceSpec, Task};
     use crate::store::create;
 
     fn set(ids: &[&str]) -> BTreeSet<ServiceId> {

@@ -1,59 +1,64 @@
 //! Node drain: tasks on a drained node are started elsewhere first, then stopped.
 //!
 //! **Invariant:** a drain never makes more of a service's tasks unavailable at once than the service allows, whatever
-//! happened to the others. A task that finds no capacity elsewhere, or must not run twice, counts as unavailable. A
-//! task that is allowed on no other node is stopped, unless none may be unavailable.
+//! happened to the others. A task that must not run twice counts as unavailable.
+//!
+//! **A drain stops no task that cannot run elsewhere**, unless the node's drain mode says so. The volume reconciler handles pinned slots.
+
+use skep_common::duration::SECOND_NS;
 
 use super::restart::{eviction_reason, new_replacement_task, restart_policy_allows_restart};
 use super::slots::Slot;
 use super::task::create_task_action;
 use super::{Context, shutdown_task_action};
-use crate::api::StoreAction;
-use crate::model::{Node, NodeAvailability, Service, Task, TaskReason, TaskState, constraints};
-use crate::reconciler::IdSource;
+use crate::api::{DrainMode, StoreAction};
+use crate::model::{Service, Task, TaskReason, TaskState};
+use crate::reconciler::{Decision, IdSource};
+use crate::scheduler::nodes_for_slots;
 use crate::store::update;
 
 /// Default number of a service's tasks that may be unavailable while nodes are drained.
 const MAX_UNAVAILABLE_DEFAULT: u64 = 1;
 
+/// How often a task that found no room elsewhere looks again.
+const RECHECK_NS: i64 = 5 * SECOND_NS;
+
 /// The reason shown for a task that can never move off its drained node.
 const STAYS_NO_OVERLAP: &str =
     "stays on its drained node: it may not run twice, and with --max-unavailable 0 not be missing";
+const STAYS_NO_RESTART: &str = "stays on its drained node: its restart policy allows no replacement";
 const STAYS_REPLACEMENTS_FAILED: &str =
     "stays on its drained node: those that were to follow it have failed; `service update --force` tries again";
 const STAYS_NO_ADDRESS: &str = "stays on its drained node: the next task has no address, and no more may be missing; free \
                        addresses, or raise --max-unavailable";
 
-fn is_node_drained(node: &Node) -> bool {
-    node.spec.availability == NodeAvailability::Drain
-}
-
-/// Whether the task runs on a draining node and must move to another.
+/// Whether the task runs on a drained node, and goes on running there until it can move.
 pub(super) fn is_moving_off_drained_node(context: &Context<'_>, task: &Task) -> bool {
-    let nodes = context.view.nodes();
-    let is_on_live_drained_node =
-        || nodes.get(&task.node_id).is_some_and(|node| !node.is_down() && is_node_drained(node));
-    let service = || context.view.services().get(&task.service_id);
-    let can_run_elsewhere = || {
-        service().is_none_or(|service| service.node_holding_slot_volumes(task.slot).is_none())
-            && constraints_allow_other_node(context, task)
+    let Some(node) = context.view.node_of(task).filter(|node| !node.is_down() && node.is_drained()) else {
+        return false;
     };
-    let must_stay_available = || service().is_some_and(|service| max_unavailable(service) == 0);
-    // Job tasks run only once, so they are not moved.
-    let is_movable = task.job_iteration.is_none()
-        && task.is_running_as_desired()
-        && is_on_live_drained_node()
-        && restart_policy_allows_restart(task);
-    is_movable
-        && (must_stay_available()
-            || can_run_elsewhere()
-            || service().is_some_and(|service| service.spec.move_volumes_on_drain))
+    let Some(service) = context.view.services().get(&task.service_id) else { return false };
+    let has_data = service.writes_local_data(task);
+    let is_running = task.is_running_as_desired()
+        || has_data && task.has_started() && task.is_on_its_node() && task.is_desired_to_run();
+    // Another job starts again elsewhere.
+    let can_only_stay = !restart_policy_allows_restart(task) || has_data && !service.spec.move_volumes_on_drain;
+    is_running
+        && (task.job_iteration.is_none() || has_data)
+        && !(can_only_stay && node.spec.drain_mode == DrainMode::Stop)
 }
 
-fn constraints_allow_other_node(context: &Context<'_>, task: &Task) -> bool {
-    let rules = constraints::parse(&task.spec.placement.constraints).unwrap_or_default();
-    // Nodes that are down count as possible destinations too, since they may return soon.
-    context.view.nodes().values().any(|node| !is_node_drained(node) && rules.iter().all(|rule| rule.matches(node)))
+/// Whether the operator has asked for the tasks of this task's node to be stopped if they cannot move.
+pub(super) fn may_stop(context: &Context<'_>, task: &Task) -> bool {
+    context.view.node_of(task).is_some_and(|node| node.spec.drain_mode == DrainMode::Stop)
+}
+
+/// Whether the slot has a task on a drained node, and no other node has room for the next one.
+pub(super) fn has_nowhere_to_go(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
+    slot.active_tasks().any(|task| {
+        is_moving_off_drained_node(context, task)
+            && nodes_for_slots(context.view, &[(service, task.slot)], |_| true, context.now_ns).is_err()
+    })
 }
 
 fn max_unavailable(service: &Service) -> u64 {
@@ -115,13 +120,26 @@ pub(super) fn move_off_drained_node(
     task: &Task,
     budget: &mut DisruptionBudget,
     ids: IdSource<'_>,
+    decision: &mut Decision,
 ) -> Vec<StoreAction> {
-    if service.spec.move_volumes_on_drain {
-        // The operation that moves the task's volumes also replaces the task.
+    if service.node_holding_slot_volumes(task.slot).is_some() || task.job_iteration.is_some() {
         return Vec::new();
+    } else if !restart_policy_allows_restart(task) {
+        return set_stay_reason(task, TaskReason::DrainBlocked, STAYS_NO_RESTART);
     }
     if task.spec.requires_stop_before_replacement() {
-        if !budget.try_reserve_task_stop() {
+        if !may_stop(context, task)
+            && let Err(reason) = nodes_for_slots(context.view, &[(service, task.slot)], |_| true, context.now_ns)
+        {
+            // The end of another service's task does not trigger reconciliation of this one.
+            decision.schedule_wakeup(context.now_ns.saturating_add(RECHECK_NS));
+            return set_stay_reason(
+                task,
+                TaskReason::DrainBlocked,
+                &format!("stays on its drained node: no other node can run {reason}"),
+            );
+        }
+        if !budget.try_reserve_task_stop() && !may_stop(context, task) {
             return set_stay_reason(
                 task,
                 TaskReason::DrainBlocked,
@@ -148,7 +166,10 @@ pub(super) fn move_off_drained_node(
         .filter(|last_attempt| !service.is_rollout_paused_or_canary() || is_outdated(last_attempt) == is_outdated(task))
         .unwrap_or(task);
     if !restart_policy_allows_restart(predecessor) {
-        return set_stay_reason(task, TaskReason::DrainBlocked, STAYS_REPLACEMENTS_FAILED);
+        return match may_stop(context, task) {
+            true => vec![shutdown_task_action(task, context.now_ns)],
+            false => set_stay_reason(task, TaskReason::DrainBlocked, STAYS_REPLACEMENTS_FAILED),
+        };
     }
     if !budget.try_reserve_task_move() {
         return Vec::new();

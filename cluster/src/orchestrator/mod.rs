@@ -50,6 +50,8 @@ pub(crate) struct Orchestrator {
     over_capacity: OverCapacity,
     /// The services whose spec or tasks are held back by the start order.
     held: BTreeSet<ServiceId>,
+    /// See [`Context::has_spare_manager`].
+    has_spare_manager: bool,
 }
 
 impl Orchestrator {
@@ -77,26 +79,29 @@ impl Reconciler for Orchestrator {
         let changes = self.reader.read_changes(view, now_ns);
         let capacity_changed =
             self.over_capacity.recheck_node_capacity(view, changes.as_ref().map(|changes| &changes.nodes));
-        // The swarm's default volume affinity concerns every service.
-        let changed_services = changes.filter(|changes| !changes.cluster).map(|changes| {
-            let mut changed_services = dirty_set::services_affected_by_nodes(view, &changes.altered);
-            changed_services.extend(changes.services);
-            changed_services.extend(capacity_changed);
-            // Reconcile the services that are waiting for `--after` dependencies again. Despite its name, `changes.volumes` is also set
-            // when generic store records change, including those that decide whether a service may start.
-            if changes.volumes {
-                changed_services.extend(self.held.iter().cloned());
-            }
-            let dependents = dirty_set::dependent_services(view, &changed_services);
-            changed_services.extend(dependents);
-            changed_services
-        });
+        let had_spare_manager = std::mem::replace(&mut self.has_spare_manager, single::has_spare_manager(view));
+        // The swarm's default volume affinity and the number of managers concern every service.
+        let changed_services =
+            changes.filter(|changes| !changes.cluster && had_spare_manager == self.has_spare_manager).map(|changes| {
+                let mut changed_services = dirty_set::services_affected_by_nodes(view, &changes.altered);
+                changed_services.extend(changes.services);
+                changed_services.extend(capacity_changed);
+                // Reconcile the services that are waiting for `--after` dependencies again. Despite its name, `changes.volumes` is also set
+                // when generic store records change, including those that decide whether a service may start.
+                if changes.volumes {
+                    changed_services.extend(self.held.iter().cloned());
+                }
+                let dependents = dirty_set::dependent_services(view, &changed_services);
+                changed_services.extend(dependents);
+                changed_services
+            });
         let context = Context {
             view,
             now_ns,
             leader_since_ns: self.leader_since_ns,
             timing: self.timing,
             over_capacity: &self.over_capacity,
+            has_spare_manager: self.has_spare_manager,
         };
         let mut decision = Decision::default();
         for id in self.attention.take_services_to_reconcile(view, now_ns, changed_services) {
@@ -133,6 +138,8 @@ pub(crate) struct Context<'a> {
     pub timing: Timing,
     /// Tasks whose reservations no longer fit on their nodes.
     pub over_capacity: &'a OverCapacity,
+    /// Whether the swarm has three managers or more.
+    pub has_spare_manager: bool,
 }
 
 fn reconcile_service(
@@ -236,7 +243,8 @@ fn update_tasks_in_place(
 ) -> bool {
     let updated_tasks = slot.active_tasks().filter_map(|task| {
         updated_in_place(service, task, context.view.node_of(task))
-            .or_else(|| single::with_current_fencing(context.view, service, task))
+            .or_else(|| single::with_current_fencing(context, service, task))
+            .or_else(|| volumes::with_current_data_settings(service, task))
     });
     let actions: Vec<_> = updated_tasks.map(store_update).collect();
     let has_changes = !actions.is_empty();
@@ -289,7 +297,14 @@ pub(crate) fn replace_task(
     ids: IdSource<'_>,
 ) -> Vec<StoreAction> {
     let over_capacity = &OverCapacity::default();
-    let context = Context { view, now_ns, leader_since_ns: now_ns, timing: Timing::default(), over_capacity };
+    let context = Context {
+        view,
+        now_ns,
+        leader_since_ns: now_ns,
+        timing: Timing::default(),
+        over_capacity,
+        has_spare_manager: false,
+    };
     let service = &view.admitted_service(service);
     let slot = slots::Slot { id: task.task_slot(), tasks: vec![task] };
     let replacement = Task { failures: 0, ..restart::new_replacement_task(&context, service, &slot, task, ids) };

@@ -23,7 +23,7 @@ pub(crate) fn plan_replicated_slots<'a>(
         slots.into_iter().partition(|s| matches!(s.id, TaskSlot::Slot(_)));
     let mut removed_slots = unnumbered_slots;
     if retained_slots.len() > replicas {
-        let mut removal_order = match service.has_volume_affinity() {
+        let mut removal_order = match service.has_volume_affinity() && !service.volume_nodes.is_empty() {
             true => volumes::slot_removal_order(context.view, service, &retained_slots),
             false => slot_removal_order(context.view, service, &retained_slots),
         };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::drain::{self, DisruptionBudget};
 use super::order::StartOrder;
-use super::single::Occupant;
+use super::single::{self, Occupant};
 use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
@@ -146,13 +146,14 @@ pub(super) fn reconcile_slot(
         return shutdown_all(&lost_tasks);
     }
     if drain::is_moving_off_drained_node(context, newest_task) {
-        return drain::move_off_drained_node(context, service, slot, newest_task, budget, ids);
+        return drain::move_off_drained_node(context, service, slot, newest_task, budget, ids, decision);
     }
     let is_unschedulable = newest_task.state() < TaskState::Assigned && !newest_task.status.err.is_empty();
-    if is_unschedulable
-        && older_tasks.iter().any(|t| drain::is_moving_off_drained_node(context, t))
-        && budget.try_reserve_task_stop()
-    {
+    // A replacement that only lacks an address can get that of the old task.
+    let mut may_stop = |task| {
+        drain::may_stop(context, task) || newest_task.state() == TaskState::New && budget.try_reserve_task_stop()
+    };
+    if is_unschedulable && older_tasks.iter().any(|t| drain::is_moving_off_drained_node(context, t) && may_stop(t)) {
         return shutdown_all(older_tasks);
     }
     if let Some(actions) = drain::report_address_shortage(context, newest_task, older_tasks) {
@@ -284,7 +285,7 @@ fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<
     update_order == UpdateOrder::StartFirst
         && slot.has_running_task()
         && may_overlap
-        && !volumes::would_have_two_writers(context.view, service, slot)
+        && !volumes::would_have_two_writers(service, slot)
         && !is_blocked_by_max_replicas(context, service, slot)
 }
 
@@ -363,7 +364,7 @@ pub(super) fn new_replacement_task(
     if let Some(reason) = old_task.waits_for_reason() {
         task = task.with_waits_for(reason, &old_task.waits_for);
     }
-    if !task.waits_for.is_empty() || task.spec.single {
+    if !task.waits_for.is_empty() || task.spec.single || single::may_have_occupant(context.view, service) {
         task.desired_state = TaskState::Ready;
     }
     if policy.max_attempts > 0 && has_same_spec {

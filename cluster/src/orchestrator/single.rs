@@ -2,7 +2,10 @@
 //! tasks: a node stops such tasks itself when no leader answers it, and no replacement starts before that has certainly
 //! happened.
 //!
-//! **A task that volume affinity pins to its node is not fenced**, because nothing could replace it. If its node is down, its slot stays
+//! The only replica of a service that writes to shared storage is such a task too, unless its spec says otherwise.
+//!
+//! **A task that volume affinity pins to its node is not fenced**, because nothing could replace it. Nor is one that did not ask for
+//! `--single`, in a swarm with fewer than three managers, where the loss of one manager would stop it. If its node is down, its slot stays
 //! occupied until the node answers, rejoins or is removed by force. A node that learns of its removal stops the task.
 //!
 //! **The wait before a replacement task starts is measured only on the current leader's clock.** It restarts after a leader election or a
@@ -14,7 +17,7 @@ use std::sync::Arc;
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
 use super::Context;
-use crate::model::{Service, Task, TaskSlot, TaskState};
+use crate::model::{NodeRole, Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
 /// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
@@ -30,33 +33,70 @@ pub(super) struct Occupant {
     pub reason: String,
 }
 
-/// Returns the replica slots of a `--single` service in which a task may still be running, so that no replacement may start yet. The result
-/// is empty for services without `--single`.
+/// The tasks, of the service or of a removed one, beside which no new task of the service may start.
+fn exclusive_tasks<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
+    let may_be_alone = service.most_replicas() == 1 && !service.spec.no_single && service.guards_data();
+    let own_ids = (service.spec.task.single || may_be_alone).then_some(&service.id).into_iter();
+    let removed_ids = own_ids.clone().flat_map(|_| view.service_ids_with_tasks());
+    let removed_ids = removed_ids.filter(|id| view.services().get(*id).is_none_or(|it| it.pending_delete));
+    let is_predecessor = move |task: &Task| {
+        let has_same_files = || {
+            task.spec.container.mounts.iter().any(|it| {
+                task.mounted_data().is_some_and(|data| data.shared.contains(&it.target))
+                    && service.find_rival_mount(it).is_some()
+            })
+        };
+        task.is_single()
+            && (service.spec.task.single && task.service_annotations.name == service.name() || has_same_files())
+    };
+    let own = own_ids
+        .flat_map(|id| view.tasks_of_service(id))
+        .filter(|task| service.spec.task.single || service.lone_mounts(task).next().is_some());
+    own.chain(removed_ids.flat_map(|id| view.tasks_of_service(id)).filter(move |task| is_predecessor(task)))
+}
+
+/// Whether a new task of the service must wait until the orchestrator has looked at [`occupied_slots`].
+pub(super) fn may_have_occupant(view: &View, service: &Service) -> bool {
+    service.spec.task.single || exclusive_tasks(view, service).next().is_some()
+}
+
+/// Returns the slots in which a task that must not run twice may still be running, so that no replacement may start yet.
 pub(super) fn occupied_slots(context: &Context<'_>, service: &Service) -> BTreeMap<TaskSlot, Occupant> {
     let mut slot_occupants: BTreeMap<TaskSlot, Occupant> = BTreeMap::new();
-    if !service.spec.task.single {
-        return slot_occupants;
-    }
-    for task in context.view.tasks_of_service(&service.id).chain(removed_same_name_service_tasks(context.view, service))
-    {
-        if let Some(mut occupant) = check_task_still_occupies_slot(context, task) {
-            if task.service_id != service.id {
-                // The end of another service's task does not trigger reconciliation of this one, so poll.
-                occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
-            }
-            let latest_occupant = slot_occupants.entry(task.task_slot()).or_insert_with(|| occupant.clone());
-            *latest_occupant = occupant.max(latest_occupant.clone());
+    for task in exclusive_tasks(context.view, service) {
+        let Some(mut occupant) = check_task_still_occupies_slot(context, task) else { continue };
+        if task.service_id != service.id {
+            // The end of another service's task does not trigger reconciliation of this one, so poll.
+            occupant.until_ns = occupant.until_ns.min(context.now_ns.saturating_add(SECOND_NS));
+        }
+        // The only replica need not have the number of its predecessor.
+        let next_tasks =
+            context.view.tasks_of_service(&service.id).filter(|it| service.most_replicas() == 1 && it.id != task.id);
+        for slot in next_tasks.map(|it| it.task_slot()).chain([task.task_slot()]) {
+            let latest_occupant = slot_occupants.entry(slot).or_insert_with(|| occupant.clone());
+            *latest_occupant = occupant.clone().max(latest_occupant.clone());
         }
     }
     slot_occupants
 }
 
-/// Returns the task with its fencing turned off or on again, if its slot's pin has changed.
-pub(super) fn with_current_fencing(view: &View, service: &Service, task: &Task) -> Option<Task> {
-    let is_pinned = task.spec.single && service.node_holding_slot_volumes(task.slot) == Some(task.node_id.as_str());
-    let single_since = if is_pinned { Task::UNFENCED } else { view.version() };
-    (task.is_on_its_node() && is_pinned != (task.single_since == Task::UNFENCED))
-        .then(|| Task { single_since, ..task.clone() })
+/// Returns the task with its fencing turned on or off, if its slot's pin, its storage or the number of managers has changed.
+pub(super) fn with_current_fencing(context: &Context<'_>, service: &Service, task: &Task) -> Option<Task> {
+    let is_lone_writer = !task.spec.single && service.lone_mounts(task).next().is_some();
+    let is_pinned = service.node_holding_slot_volumes(task.slot) == Some(task.node_id.as_str());
+    let single_since = match task.single_since {
+        _ if !task.spec.single && !is_lone_writer => 0,
+        _ if is_pinned || is_lone_writer && !context.has_spare_manager => Task::UNFENCED,
+        Task::UNFENCED => context.view.version(),
+        0 if is_lone_writer => context.view.version(),
+        unchanged => unchanged,
+    };
+    (task.is_on_its_node() && single_since != task.single_since).then(|| Task { single_since, ..task.clone() })
+}
+
+/// Whether the swarm keeps its leader if any one manager is lost.
+pub(super) fn has_spare_manager(view: &View) -> bool {
+    view.nodes().values().filter(|node| node.role == NodeRole::Manager).nth(2).is_some()
 }
 
 impl View {
@@ -71,15 +111,6 @@ impl View {
         self.node(node_id).is_some_and(|node| node.is_down() && !node.has_left())
             && self.find_rejoined_node(node_id).is_none()
     }
-}
-
-/// The remaining `--single` tasks of removed services with the same name.
-fn removed_same_name_service_tasks<'a>(view: &'a View, service: &'a Service) -> impl Iterator<Item = &'a Arc<Task>> {
-    let removed_service_ids = view
-        .service_ids_with_tasks()
-        .filter(|id| view.services().get(*id).is_none_or(|stored_service| stored_service.pending_delete));
-    let tasks = removed_service_ids.flat_map(|id| view.tasks_of_service(id));
-    tasks.filter(|task| task.spec.single && task.service_annotations.name == service.name())
 }
 
 fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<Occupant> {
@@ -126,7 +157,7 @@ fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<
 pub(super) fn orphan_retention_deadline_ns(view: &View, task: &Task) -> Option<i64> {
     let has_service = || view.services().get(&task.service_id).is_some_and(|service| !service.pending_delete);
     // A removed service may be followed by a new one of the same name.
-    let must_retain = task.spec.single
+    let must_retain = task.is_single()
         && task.state() == TaskState::Orphaned
         && (has_service() || !view.nodes().contains_key(&task.node_id));
     must_retain.then(|| task.applied_at_ns().saturating_add(ORPHAN_RETENTION_NS))

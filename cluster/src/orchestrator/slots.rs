@@ -89,10 +89,10 @@ pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlo
     let mut stop_timeouts = BTreeMap::new();
     for task in view.tasks_of_service(&service.id).filter(|t| !t.is_desired_to_run() && task_may_still_run(view, t)) {
         let longest_stop_ns = task.spec.connection_drain_timeout_ns().saturating_add(task.spec.stop_grace_period_ns());
-        // If the service requires exclusive access to its volumes and this task mounts one read-write, wait for the task to stop without a
+        // If the task writes to its node's disk, wait for it to stop without a
         // timeout. Its replacement must not write to the same files concurrently. A hung node does not block forever, because it is
         // eventually marked down.
-        let writes_guarded_data = service.guards_data() && task.spec.data_mounts().any(|mount| !mount.read_only);
+        let writes_guarded_data = service.writes_local_data(task);
         let stop_wait_ns = if writes_guarded_data {
             i64::MAX
         } else {

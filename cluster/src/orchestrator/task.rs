@@ -38,10 +38,17 @@ pub(crate) fn new_task_for_slot(
         node_id,
         service_annotations: spec.annotations.clone(),
         status: TaskStatus::created(context.now_ns),
-        desired_state: if is_start_deferred || spec.task.single { TaskState::Ready } else { TaskState::Running },
+        desired_state: if is_start_deferred || super::single::may_have_occupant(context.view, service) {
+            TaskState::Ready
+        } else {
+            TaskState::Running
+        },
         endpoint: task_endpoint(context, service),
         created_at_version: context.view.version(),
         job_iteration: service.job_iteration(),
+        is_disposable: service.is_disposable(),
+        image_volumes: service.image_volumes.clone(),
+        host_name: service.host_names.get(&slot).cloned().unwrap_or_default(),
         default_log_driver: context.view.cluster().and_then(|cluster| cluster.spec.log_driver.clone()),
         ..Task::default()
     }

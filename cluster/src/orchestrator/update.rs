@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::{self, SECOND_NS};
 
-use super::Context;
 use super::slots::Slot;
+use super::{Context, drain};
 use crate::model::{
     MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskSlot, TaskState, UpdateConfig,
     UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement, updated_in_place,
@@ -86,11 +86,11 @@ fn mark_in_place_update_completed(reconcile_context: &Context<'_>, service: &Ser
     (is_in_place && all_tasks_updated).then(|| Service { update_status: Some(status), ..service.clone() })
 }
 
-/// Whether the slot's next task can run on only one node, which accepts no tasks. The slot is updated when the node
+/// Whether the slot's next task can run only on a node that accepts no tasks. The slot is updated when the node
 /// accepts them again.
 pub(super) fn is_update_deferred(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
     let Some(node) = service.required_node_for_slot(&slot.id).and_then(|id| context.view.nodes().get(id)) else {
-        return false;
+        return drain::has_nowhere_to_go(context, service, slot);
     };
     if matches!(slot.id, TaskSlot::Node(_)) || slot.has_running_task() {
         return service.update_skips_slot(&slot.id, node);

@@ -1,59 +1,92 @@
-//! Volume affinity: pins tasks to the nodes that hold their named volumes. The service records that node for each slot,
+//! Volume affinity: pins slots to the nodes on whose disks they have data. The service records that node for each slot,
 //! so neither the history limit nor scaling to zero loses it. The scheduler places the slot's next task there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_common::names::image_volume_name;
 
 use super::slots::Slot;
 use super::{Context, Plan};
-use crate::model::{NodeState, Phase, Service, Task, TaskSlot};
+use crate::model::{Mode, NodeState, Phase, Service, Task, TaskSlot, TaskState};
 use crate::store::View;
 
-/// The service with a corrected record of which node holds each slot's volumes, if that record is out of date. A removed node holds no
-/// volumes.
+/// The service with a corrected record of its anonymous volumes and of the node that each slot is pinned to, if that record is out of
+/// date. A removed node holds no volumes.
 pub(super) fn sync_volume_nodes(context: &Context<'_>, service: &Service, slots: &[Slot<'_>]) -> Option<Service> {
-    let recorded_nodes = &service.volume_nodes;
-    let default_volume_affinity = service.spec.task.data_mounts().next().is_some()
-        && context.view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
-    if default_volume_affinity != service.default_volume_affinity {
-        let volume_nodes = if service.has_volume_affinity() { recorded_nodes.clone() } else { BTreeMap::new() };
-        return Some(Service { default_volume_affinity, volume_nodes, ..service.clone() });
+    let view = context.view;
+    let (no_default_volume_affinity, image_volumes) =
+        (view.has_no_default_volume_affinity(), pinning_image_volumes(view, service, slots));
+    if (no_default_volume_affinity, &image_volumes) != (service.no_default_volume_affinity, &service.image_volumes) {
+        return Some(Service { no_default_volume_affinity, image_volumes, ..service.clone() });
     }
-    if !service.spec.volume_affinity && !service.has_volume_affinity() {
+    if !service.has_volume_affinity() {
         let volume_nodes = volume_nodes_for_rollback(service, slots);
-        return (volume_nodes != *recorded_nodes).then(|| Service { volume_nodes, ..service.clone() });
+        return (volume_nodes != service.volume_nodes).then(|| Service { volume_nodes, ..service.clone() });
     }
-    let node_exists = |node: &str| context.view.nodes().contains_key(node);
-    let node_corrections = slots.iter().filter(|_| service.has_volume_affinity()).filter_map(|slot| {
-        let TaskSlot::Slot(slot_number) = slot.id else { return None };
-        let has_recorded_node = recorded_nodes.get(&slot_number).is_some_and(|node| node_exists(node));
-        let last_writer =
-            tasks_that_wrote_volumes(slot).filter(|_| !has_recorded_node).find(|task| node_exists(&task.node_id))?;
-        Some((slot_number, last_writer.node_id.to_string()))
-    });
-    // A slot that has got other volumes, or earlier ones by a rollback, may have followed them to another node.
-    let returned_slots = slots.iter().filter_map(Slot::current_task).filter(|task| {
-        let Some(node) = recorded_nodes.get(&task.slot).filter(|node| task.node_id != node.as_str()) else {
-            return false;
-        };
-        let (view, names) = (context.view, task.volume_names(context.view.node_of(task)));
-        let has_other_volumes =
-            task.has_started() && !names.is_empty() && names.iter().all(|name| view.volume_copy(name, node).is_none());
-        task.is_desired_to_run()
-            && task.is_on_its_node()
-            && view.node_of(task).is_some_and(|node| node.status.state == NodeState::Ready)
-            && (has_other_volumes || view.node_with_earlier_volumes(service, task) == Some(task.node_id.as_str()))
-    });
-    let returned_slots = returned_slots.map(|task| (task.slot, task.node_id.to_string()));
-    let node_corrections: Vec<_> = node_corrections.chain(returned_slots).collect();
-    if node_corrections.is_empty() && recorded_nodes.values().all(|node| node_exists(node)) {
-        return None;
+    let (mut volume_nodes, mut host_names) = (service.volume_nodes.clone(), service.host_names.clone());
+    volume_nodes.retain(|_, node| view.node(node).is_some());
+    let tasks = slots.iter().filter_map(|slot| slot.active_tasks().rev().find(|task| task.has_started()));
+    for (task, node) in tasks.filter_map(|task| Some((task, view.node_of(task)?))) {
+        let (pinned_node, has_data) = (volume_nodes.get(&task.slot), service.writes_local_data(task));
+        if pinned_node
+            .is_some_and(|pinned| node.id != pinned.as_str() && !has_followed_volumes(view, service, task, pinned))
+        {
+            continue;
+        } else if has_data {
+            volume_nodes.insert(task.slot, node.id.to_string());
+        } else if task.mounted_data().is_some() {
+            volume_nodes.remove(&task.slot);
+        }
+        if let Some(data) = task.mounted_data().filter(|it| has_data && !it.host_name.is_empty()) {
+            host_names.insert(task.slot, data.host_name.clone());
+        }
     }
-    let mut volume_nodes = recorded_nodes.clone();
-    volume_nodes.retain(|_, node| node_exists(node));
-    volume_nodes.extend(node_corrections);
-    Some(Service { volume_nodes, ..service.clone() })
+    ((&volume_nodes, &host_names) != (&service.volume_nodes, &service.host_names)).then(|| Service {
+        volume_nodes,
+        host_names,
+        ..service.clone()
+    })
+}
+
+/// Whether a task runs away from its slot's node because it has other volumes, or earlier ones after a rollback.
+fn has_followed_volumes(view: &View, service: &Service, task: &Task, pinned_node: &str) -> bool {
+    let names = view.needed_names(task, view.node_of(task));
+    let has_other_volumes = !names.is_empty() && names.iter().all(|name| view.volume_copy(name, pinned_node).is_none());
+    task.is_on_its_node()
+        && view.node_of(task).is_some_and(|node| node.status.state == NodeState::Ready)
+        && (has_other_volumes || view.node_with_earlier_volumes(service, task) == Some(task.node_id.as_str()))
+}
+
+/// The paths of the anonymous volumes to which a service's only replica has written. Before its first task, the records tell, so that
+/// a service that is removed and created again finds them.
+fn pinning_image_volumes(view: &View, service: &Service, slots: &[Slot<'_>]) -> Vec<String> {
+    if !matches!(service.spec.mode, Mode::Replicated(_)) || service.most_replicas() > 1 || service.is_disposable() {
+        return Vec::new();
+    }
+    let tasks = slots
+        .iter()
+        .flat_map(|slot| &slot.tasks)
+        .filter(|task| task.has_started() && task.desired_state < TaskState::Remove);
+    let latest = tasks.filter(|task| task.mounted_data().is_some()).max_by_key(|task| task.created_at_version);
+    if let Some(data) = latest.and_then(|task| task.mounted_data()) {
+        return data.written.clone();
+    } else if !service.image_volumes.is_empty() {
+        return service.image_volumes.clone();
+    }
+    let prefix = image_volume_name(&format!("{}.1", service.name()), "");
+    let copies = view.volume_copies().range(prefix.clone()..).map_while(|(_, copy)| copy.name.strip_prefix(&prefix));
+    copies.dedup().map(str::to_owned).collect()
+}
+
+/// The task with its copies of the service's data settings brought up to date, if they were not.
+pub(super) fn with_current_data_settings(service: &Service, task: &Task) -> Option<Task> {
+    let is_disposable = if task.mounted_data().is_some() { service.is_disposable() } else { task.is_disposable };
+    ((is_disposable, &service.image_volumes) != (task.is_disposable, &task.image_volumes)).then(|| Task {
+        is_disposable,
+        image_volumes: service.image_volumes.clone(),
+        ..task.clone()
+    })
 }
 
 /// The slots that have volumes, most recently used first, because the less recently used ones hold stale data.
@@ -95,19 +128,18 @@ pub(super) fn slot_removal_order(view: &View, service: &Service, slots: &[Slot<'
     (0..slots.len()).sorted_by_cached_key(|&index| sort_key(&slots[index])).rev().collect()
 }
 
-/// Returns whether this replica's current task and its replacement would both mount the same volume read-write, in a service that requires
-/// exclusive access to its volumes.
-pub(super) fn would_have_two_writers(view: &View, service: &Service, slot: &Slot<'_>) -> bool {
-    let had_affinity = || service.previous_spec.as_ref().is_some_and(|spec| service.has_volume_affinity_with(spec));
-    (service.guards_data() || had_affinity())
-        && slot
-            .active_tasks()
-            .any(|task| task.shares_writable_volume(&service.sample_task(task.slot), view.node_of(task)))
+/// Whether the slot's next task would write to files that its current one must have to itself.
+pub(super) fn would_have_two_writers(service: &Service, slot: &Slot<'_>) -> bool {
+    slot.active_tasks().any(|task| service.needs_sole_access(task))
 }
 
 /// The tasks of a slot that may have written to its volumes, the newest first.
 fn tasks_that_wrote_volumes<'a>(slot: &Slot<'a>) -> impl Iterator<Item = &'a Task> {
-    slot.tasks.iter().rev().copied().filter(|task| task.has_started() && task.spec.has_writable_local_volumes())
+    slot.tasks
+        .iter()
+        .rev()
+        .copied()
+        .filter(|task| task.has_started() && task.spec.recorded_mounts().any(|(mount, _)| !mount.read_only))
 }
 
 /// Returns the map from replica slot to volume node that is kept after an update disables volume affinity, so that a rollback can restore

@@ -63,7 +63,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         let names = list_names(failed_managers.iter().map(|id| view.node_name(id)));
         let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {
             format!(
-                "bring back {names}; replace a manager that is gone for good with `skep node demote` and `skep node promote`"
+                "bring back {names}; replace a manager that is gone for good with `skep node rm` and `skep node promote`"
             )
         } else {
             format!("check the disk of {names}")

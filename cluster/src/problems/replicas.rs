@@ -64,16 +64,6 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     {
         evaluation.add(Kind::CrashLoop, affected_object, cause, service_context.diagnosis());
     }
-    if let Some(task) =
-        service_context.tasks.iter().find(|task| task.is_running_as_desired() && !task.volume_warning.is_empty())
-    {
-        let remedy = format!(
-            "see `skep volume ls --all-nodes`; if the earlier data is not needed, run `skep service update --force {}`",
-            service.name()
-        );
-        evaluation.add(Kind::VolumeData, affected_object, &task.volume_warning, remedy).since_ns =
-            task.status.running_at_ns;
-    }
     let Tally { total: total_count, running: running_count, starting: starting_count, mut faults } =
         count_replicas(service_context);
     if running_count == 0 && faults.is_empty() {

@@ -125,8 +125,9 @@ pub(super) fn with_volumes_of(source: &Service, service: Service) -> Service {
     Service {
         volume_nodes: source.volume_nodes.clone(),
         volume_order: source.volume_order.clone(),
-        default_volume_affinity: source.default_volume_affinity,
-        pinned_by_operation: source.pinned_by_operation,
+        no_default_volume_affinity: source.no_default_volume_affinity,
+        image_volumes: source.image_volumes.clone(),
+        host_names: source.host_names.clone(),
         ..service
     }
 }

@@ -28,7 +28,7 @@ use skep_routes::Resolved;
 pub(crate) use self::draft::Draft;
 pub(crate) use self::handover::finished_standbys;
 pub(crate) use self::monitor::Monitor;
-pub(crate) use self::needs::{check_not_needed, pending_specs};
+pub(crate) use self::needs::{check_not_needed, pending_specs, waiting_specs};
 pub(crate) use self::pass::advance;
 pub(crate) use self::start::{ServiceChange, Start, step_error};
 use crate::api::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};

@@ -49,12 +49,22 @@ pub(crate) fn pending_specs(view: &View) -> impl Iterator<Item = ServiceSpec> {
     })
 }
 
-/// The service specs that the release has yet to apply, and those that an atomic rollback would restore.
-fn stored_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
+/// The specs that the running releases have yet to apply.
+pub(crate) fn waiting_specs(view: &View) -> impl Iterator<Item = ServiceSpec> {
+    let releases = view.latest_releases().filter(|it| it.state() == ReleaseState::Running);
+    releases.flat_map(|release| unapplied_specs(view, release).unwrap_or_default())
+}
+
+fn unapplied_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
     let plan: ReleasePlan = history::read_message(view, &history::plan_key(&release.stack))?;
     let waiting_steps =
         release.services.iter().zip(plan.steps).filter(|(entry, _)| entry.stage() == ReleaseStage::Waiting);
-    let mut specs: Vec<_> = waiting_steps.filter_map(|(_, step)| step.spec).map(ServiceSpec::from).collect();
+    Ok(waiting_steps.filter_map(|(_, step)| step.spec).map(ServiceSpec::from).collect())
+}
+
+/// The service specs that the release has yet to apply, and those that an atomic rollback would restore.
+fn stored_specs(view: &View, release: &Release) -> Result<Vec<ServiceSpec>, Error> {
+    let mut specs = unapplied_specs(view, release)?;
     if release.options.as_ref().is_some_and(|options| options.atomic) {
         let saved_baseline: ReleaseBaseline = history::read_message(view, &history::baseline_key(&release.stack))?;
         specs.extend(saved_baseline.services.iter().filter_map(|it| Some(baseline::saved_service(it, None)?.spec)));

@@ -20,8 +20,8 @@ impl Pass<'_> {
                     ReleaseAction::Create | ReleaseAction::Update => true,
                 })
             };
-            let must_wait =
-                has_any_in_stage(ReleaseStage::Waiting) || goes_last && has_any_in_stage(ReleaseStage::Applied);
+            let must_wait = !self.has_successor(index)
+                && (has_any_in_stage(ReleaseStage::Waiting) || goes_last && has_any_in_stage(ReleaseStage::Applied));
             let has_failed = has_any_in_stage(ReleaseStage::Failed) || has_any_in_stage(ReleaseStage::Skipped);
             if !must_wait && has_failed {
                 self.set_stage(index, ReleaseStage::Skipped, "it stays, because the release has failed".to_owned());
@@ -29,6 +29,15 @@ impl Pass<'_> {
                 self.remove_service(index, ReleaseStage::Done);
             }
         }
+    }
+
+    /// Whether a service that the release has just created writes to the files of one that it removes. That must then go at once.
+    fn has_successor(&self, index: usize) -> bool {
+        let is_new = |it: &usize| self.entry(*it).action() == ReleaseAction::Create;
+        let mut successors =
+            self.in_stage(ReleaseStage::Applied).into_iter().filter(is_new).filter_map(|it| self.service(it));
+        self.service(index)
+            .is_some_and(|old| successors.any(|new| self.view().find_contested_mount(&old, &new).is_some()))
     }
 
     /// The limit on a service's time without progress.

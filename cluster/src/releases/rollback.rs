@@ -293,11 +293,21 @@ impl Pass<'_> {
                 self.release.failure.as_ref().is_some_and(|failure| failure.service_id == self.entry(index).service_id);
             let may_serve =
                 self.is_admitted(index) && self.service(index).is_some_and(|service| !service.spec.mode.is_job());
-            let can_remove = are_others_restored || !may_serve || self.may_block_placement(index);
+            let can_remove =
+                are_others_restored || !may_serve || self.may_block_placement(index) || self.has_predecessor(index);
             if can_remove && !self.draft.is_full() && (!caused_failure || self.monitor.has_run_for(LOG_GRACE_NS)) {
                 self.remove_service(index, ReleaseStage::Reverted);
             }
         }
+    }
+
+    /// Whether a service that the release added writes to the files of one that the rollback brings back.
+    fn has_predecessor(&self, added_index: usize) -> bool {
+        let is_restored = |it: &usize| self.entry(*it).action() == ReleaseAction::Remove;
+        let mut restored =
+            self.in_stage(ReleaseStage::Reverting).into_iter().filter(is_restored).filter_map(|it| self.service(it));
+        self.service(added_index)
+            .is_some_and(|added| restored.any(|old| self.view().find_contested_mount(&added, &old).is_some()))
     }
 
     /// Whether a service that the release added may keep a restored service's task from being scheduled, by reserving or occupying the

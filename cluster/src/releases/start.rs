@@ -1,6 +1,6 @@
 //! Starts a release: validates all its changes of services, supersedes its predecessor, and applies the first stage.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
 use prost::Message;
@@ -32,9 +32,13 @@ pub(crate) fn step_error(step: &str, name: &str, error: &Error) -> Error {
     Error::new(error.kind(), format!("failed to {step} {name}: {error}"))
 }
 
+/// Gets the state before and after a release, and its services' IDs. Returns why services must not get their new specs, by ID.
+type FindRefusals<'a> = dyn Fn([&View; 2], &BTreeSet<String>) -> BTreeMap<String, String> + 'a;
+
 pub(crate) struct Start<'a> {
     pub validator: &'a dyn Validator,
     pub request: &'a StartReleaseRequest,
+    pub find_refusals: &'a FindRefusals<'a>,
     /// The state before the release changed any secret or config.
     pub before: &'a View,
     /// The service changes, in the order of the client's plan.
@@ -51,6 +55,19 @@ impl Start<'_> {
         let stack = &self.request.stack;
         let service_ids = self.changes.iter().map(|change| change.id.clone()).collect();
         let resulting_draft = self.try_changes(draft_transaction.clone(), &service_ids)?;
+        let views = [draft_transaction.view(), resulting_draft.view()];
+        let refusals = (self.find_refusals)(views, &service_ids);
+        for change in
+            self.changes.iter().filter(|it| matches!(it.action, ReleaseAction::Create | ReleaseAction::Update))
+        {
+            if let Some(reason) = refusals.get(&change.id) {
+                return Err(step_error(
+                    "deploy service",
+                    &change.spec.annotations.name,
+                    &Error::conflict(reason.clone()),
+                ));
+            }
+        }
         let route_moves =
             handover::find_route_moves(self.validator, draft_transaction.view(), resulting_draft.view(), &service_ids)?;
         // A release that is watched must not succeed with a route that answers 503.

@@ -2,6 +2,7 @@
 
 use super::neighbours::{AffinityConstraint, AffinityRules};
 use super::nodes::NodeInfo;
+use crate::inventory::Limits;
 use crate::model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
 use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
 use crate::store::field_unknown_to_previous_agents;
@@ -25,9 +26,11 @@ pub(super) enum RejectReason {
     HostPort,
     /// `max_replicas_per_node` is reached.
     MaxReplicas,
+    /// The task would not find its files there, or could not share them or have them to itself.
+    Data,
 }
 
-const REJECT_REASONS: [RejectReason; 8] = [
+const REJECT_REASONS: [RejectReason; 9] = [
     RejectReason::NotReady,
     RejectReason::Resources,
     RejectReason::Constraint,
@@ -36,6 +39,7 @@ const REJECT_REASONS: [RejectReason; 8] = [
     RejectReason::Release,
     RejectReason::HostPort,
     RejectReason::MaxReplicas,
+    RejectReason::Data,
 ];
 
 /// The node requirements shared by all tasks of one service version.
@@ -52,6 +56,8 @@ pub(super) struct Filter {
     pub left_out: Option<String>,
     pub host_ports: Vec<(PortProtocol, u32)>,
     pub max_replicas: usize,
+    /// Empty for a task that is tied to a node.
+    pub data: Limits,
 }
 
 impl Filter {
@@ -70,6 +76,7 @@ impl Filter {
             left_out: field_unknown_to_previous_agents(&task.spec),
             host_ports: task.host_ports().collect(),
             max_replicas: usize::try_from(placement.max_replicas_per_node).unwrap_or(usize::MAX),
+            data: Limits::default(),
         }
     }
 
@@ -83,6 +90,7 @@ impl Filter {
             RejectReason::Platform => !self.matches_platform(info),
             RejectReason::Release => self.unsupported_feature(info).is_some(),
             RejectReason::HostPort => self.host_ports.iter().any(|p| info.host_ports.contains(p)),
+            RejectReason::Data => self.data_obstacle(info).is_some(),
             RejectReason::MaxReplicas => {
                 self.max_replicas > 0 && info.tasks_including_leaving(&self.service) >= self.max_replicas
             }
@@ -107,6 +115,13 @@ impl Filter {
             self.neighbours.iter().filter(|affinity_rule| !affinity_rule.services.contains(&self.service));
         other_service_rules
             .any(|affinity_rule| info.runs_any_service_of(&affinity_rule.services) != affinity_rule.is_affinity)
+    }
+
+    /// Why the task's volumes rule the node out.
+    pub(super) fn data_obstacle(&self, info: &NodeInfo) -> Option<&str> {
+        let has_replica =
+            || self.data.one_per_node.as_ref().filter(|_| info.tasks_including_leaving(&self.service) > 0);
+        self.data.excluded.get(&info.node.id).or_else(has_replica).map(String::as_str)
     }
 
     /// The devices that the node does not have.

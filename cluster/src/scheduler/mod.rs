@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use skep_common::duration::SECOND_NS;
 
-use crate::inventory::{Choice, DataMap, Inventory, Likelihood, SharedInventory};
+use crate::inventory::{Choice, DataMap, Inventory, SharedInventory};
 use crate::model::{NodeId, Service, ServiceId, Task, TaskReason, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::store::{ChangeReader, View, update};
@@ -99,15 +99,26 @@ impl Scheduler {
                 scheduling_pass.reserve_capacity_of(std::mem::take(&mut awaiting_successors));
             }
             let Some(first_task) = tasks.first() else { continue };
-            let filter = Filter::new(first_task, &scheduling_pass.affinity_rules);
+            let mut filter = Filter::new(first_task, &scheduling_pass.affinity_rules);
             let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
-            let data_nodes = service.map(|service| scheduling_pass.data.choose(service)).unwrap_or_default();
+            let mut data_nodes = service.map(|service| scheduling_pass.data.choose(service)).unwrap_or_default();
+            for (slot, node_id) in volumes::nodes_with_anonymous_volumes(view, &tasks) {
+                let fits = |info: &NodeInfo| {
+                    filter.reject_reason(info).is_none()
+                        && !info.has_repeated_service_failures(&first_task.service_id, first_task.spec_version)
+                };
+                if service.is_some_and(|it| it.node_holding_slot_volumes(slot).is_none())
+                    && scheduling_pass.nodes.get(node_id).is_some_and(fits)
+                {
+                    data_nodes.entry(slot).or_insert(Choice::Node(node_id));
+                }
+            }
             tasks.retain(|task| match data_nodes.get(&task.slot) {
                 Some(Choice::Wait(text)) => {
                     set_pending_reason(task, TaskReason::DataUnavailable, text, now_ns, &mut scheduling_pass.decision);
                     false
                 }
-                choice => choice != Some(&Choice::AwaitReports),
+                choice => choice != Some(&Choice::Later),
             });
             let (bound_tasks, mut unbound_tasks): (Vec<&Task>, Vec<&Task>) =
                 tasks.into_iter().partition(|task| required_node(view, service, task, &data_nodes).is_some());
@@ -121,6 +132,9 @@ impl Scheduler {
                     .map(NodeId::as_str)
                     .or_else(|| required_node(view, service, task, &data_nodes));
                 scheduling_pass.assign_to_bound_node(task, node, &filter);
+            }
+            if let Some((service, task)) = service.zip(unbound_tasks.first()) {
+                filter.data = scheduling_pass.data.limits(service, task);
             }
             if priority == SchedulingPriority::Succeeds {
                 awaiting_successors.extend(scheduling_pass.defer_until_predecessor_stops(&mut unbound_tasks, &filter));
@@ -317,7 +331,12 @@ impl<'a> SchedulingPass<'a> {
                 reason = format!("its volumes are on {}: {reason}", node_info.node.hostname());
                 if node_info.node.is_down() {
                     let node = self.data.view.node_reference(&node_info.node.id);
-                    reason += &format!("; if that node is lost, run `skep node rm {node}`");
+                    let force = if self.data.view.unfenced_tasks(&node_info.node.id).next().is_some() {
+                        "--force "
+                    } else {
+                        ""
+                    };
+                    reason += &format!("; if that node is lost, run `skep node rm {force}{node}`");
                 }
                 if !task.spec.constraint_filter()(&node_info.node) {
                     reason += "; `skep volume move` takes them along, and `skep volume use-existing` chooses another node's copy";
@@ -404,14 +423,7 @@ fn assign_task(view: &View, data: &mut DataMap<'_>, task: &Task, info: &NodeInfo
     let mut task = task.with_later_state(TaskState::Assigned, "scheduler assigned task to node", now_ns)?;
     task.status.details.expected_data = volume_expectations;
     let assigned_resources = info.available.select_generic_resources(&task.spec.resources.reservations);
-    let volume_warning = data.start_warning(&task, &info.node, Likelihood::Probable);
-    let task = Task {
-        node_id: info.node.id.clone(),
-        preferred_node: NodeId::default(),
-        assigned_resources,
-        volume_warning,
-        ..task
-    };
+    let task = Task { node_id: info.node.id.clone(), preferred_node: NodeId::default(), assigned_resources, ..task };
     data.claim(&task);
     Some(task)
 }

@@ -1,4 +1,4 @@
-//! Says which data the tasks of a change would wait for or miss, by running the scheduler on a copy of the state.
+//! Says which data the tasks of a change would wait for, by running the scheduler on a copy of the state.
 
 use std::collections::BTreeSet;
 
@@ -7,8 +7,8 @@ use itertools::Itertools;
 use super::Scheduler;
 use crate::api::{CheckVolumesRequest, ObjectKind, StoreAction};
 use crate::data_guard::waits_for_data;
-use crate::inventory::{DataMap, Inventory, Likelihood, find_problems};
-use crate::model::{Mode, Service, ServiceSpec, Task, TaskState};
+use crate::inventory::{Choice, DataMap, Inventory, find_problems};
+use crate::model::{Mode, Service, ServiceSpec, Task, TaskState, is_directory};
 use crate::store::{View, create, remove, update};
 
 /// How many slots of a service are tried.
@@ -51,13 +51,16 @@ fn remove_tasks(view: &View, service: &Service) -> Vec<StoreAction> {
 fn plan_service(view: &View, spec: ServiceSpec) -> (Vec<StoreAction>, Vec<Task>) {
     let old = view.existing_service(&spec.annotations.name);
     let new = Service { id: format!("planned-{}", spec.annotations.name).into(), ..Service::default() };
-    let default_volume_affinity = view.cluster().is_some_and(|cluster| cluster.spec.default_volume_affinity);
-    let service = Service { spec, default_volume_affinity, ..old.cloned().unwrap_or(new) };
+    let service = Service {
+        spec,
+        no_default_volume_affinity: view.has_no_default_volume_affinity(),
+        ..old.cloned().unwrap_or(new)
+    };
     let is_allowed = service.spec.task.constraint_filter();
     // A task that may stay where it is would only get another node by chance here.
     let must_leave = |task: &Task| task.is_desired_to_run() && !view.node_of(task).is_some_and(&is_allowed);
     let needs_placement = old.is_none_or(|old| {
-        !old.spec.task.data_mounts().eq(service.spec.task.data_mounts())
+        old.spec.task.container.mounts != service.spec.task.container.mounts
             || old.spec.task.placement.constraints != service.spec.task.placement.constraints
                 && view.tasks_of_service(&old.id).any(|task| must_leave(task))
             || !old.has_volume_affinity() && service.has_volume_affinity()
@@ -65,7 +68,7 @@ fn plan_service(view: &View, spec: ServiceSpec) -> (Vec<StoreAction>, Vec<Task>)
     let running = view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run());
     let running = BTreeSet::from_iter(running.map(|task| task.slot));
     let slots = match service.spec.mode {
-        _ if service.spec.task.data_mounts().next().is_none() => Vec::new(),
+        _ if !service.has_volumes() => Vec::new(),
         Mode::Replicated(_) => {
             let slots = running.iter().chain(service.volume_nodes.keys()).copied().chain(1..).unique();
             let slots = slots
@@ -93,27 +96,30 @@ fn plan_service(view: &View, spec: ServiceSpec) -> (Vec<StoreAction>, Vec<Task>)
 fn describe_outcome(data: &DataMap<'_>, task: &Task) -> Option<String> {
     let (view, is_allowed) = (data.view, task.spec.constraint_filter());
     let service = view.services().get(&task.service_id)?;
-    let name = task.volume_names(view.node_of(task)).into_iter().next()?;
-    if !task.volume_warning.is_empty() {
-        return Some(task.volume_warning.clone());
-    }
-    let possible = view.node_of(task).map(|node| data.start_warning(task, node, Likelihood::Possible));
-    if let Some(warning) = possible.filter(|warning| !warning.is_empty()) {
-        return Some(warning);
-    }
+    let name = view.needed_names(task, view.node_of(task)).into_iter().min_by_key(|name| is_directory(name))?;
     if waits_for_data(task) {
         return Some(format!("the task will wait: {}", task.status.err));
     }
-    let pinned_node = service.node_holding_slot_volumes(task.slot).and_then(|id| view.node(id));
-    if let Some(host) =
-        pinned_node.filter(|node| !is_allowed(node) && !task.is_on_its_node()).map(|node| node.hostname())
+    let chosen_node = || match data.choose(service).remove(&task.slot)? {
+        Choice::Node(id) => Some(id),
+        _ => None,
+    };
+    let pinned_node = service.node_holding_slot_volumes(task.slot).or_else(chosen_node).and_then(|id| view.node(id));
+    if let Some(host) = pinned_node
+        .filter(|node| {
+            !is_allowed(node)
+                && !task.is_on_its_node()
+                && data.locations(&name).iter().any(|it| node.id == it.node_id && it.may_have_files)
+        })
+        .map(|node| node.hostname())
     {
         return Some(format!(
             "the constraints exclude {host}, which has the data in volume {name}, so the task will wait. Allow that node, or run \
              `skep volume move {name} --from {host} --to NODE`"
         ));
     }
-    let starts_empty = service.has_volume_affinity() && data.locations(&name).iter().all(|it| !it.has_data);
+    let starts_empty =
+        service.has_volume_affinity() && !is_directory(&name) && data.locations(&name).iter().all(|it| !it.has_data);
     let unknown_nodes = view.nodes().values().filter(|node| {
         starts_empty
             && is_allowed(node)

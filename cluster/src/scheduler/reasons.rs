@@ -88,6 +88,11 @@ fn describe_reason(filter: &Filter, rejection: RejectReason, nodes: &[&NodeInfo]
             let used_ports: Vec<String> = used_ports.map(|(_, port)| port.to_string()).collect();
             format!("host-mode port already in use on {node_count} ({})", used_ports.join(", "))
         }
+        RejectReason::Data => {
+            let obstacles = count_by_frequency(nodes.iter().filter_map(|info| filter.data_obstacle(info)));
+            let obstacles: Vec<&str> = obstacles.into_iter().take(LISTED_MAX).map(|(text, _)| text).collect();
+            format!("volumes rule out {node_count} ({})", obstacles.join("; "))
+        }
         RejectReason::MaxReplicas => {
             format!("max replicas per node limit exceed ({} on {node_count})", filter.max_replicas)
         }

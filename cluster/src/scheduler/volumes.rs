@@ -1,12 +1,14 @@
 //! The scheduler's rules for volumes: when a task must wait on its node, and which nodes can take a slot.
 
+use std::collections::BTreeMap;
+
 use super::filters::Filter;
 use super::neighbours::AffinityRules;
 use super::nodes::{NodeInfo, collect_node_infos};
 use super::reasons::explain_unschedulable;
 use crate::api::{DataProblem, VolumeCopy, VolumeOperation};
 use crate::data_guard;
-use crate::model::{Node, NodeId, Service, Task, TaskReason, TaskState};
+use crate::model::{Node, NodeId, Task, TaskReason, TaskState, is_directory};
 use crate::store::{ServiceSlot, View};
 
 /// Why a task must not start on this node yet.
@@ -24,10 +26,10 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         let text = format!("waits for the {kind} of volume {volumes}: see `skep volume ps`");
         return Some((TaskReason::VolumeOperation, text));
     }
-    if let Some(problem) = view.blocking_problem(task, node).or_else(|| find_second_instance(view, task, node)) {
+    if let Some(problem) = view.blocking_problem(task, node) {
         return Some((TaskReason::DataUnavailable, problem));
     }
-    let service = view.services().get(&task.service_id).filter(|service| service.guards_data())?;
+    let (service, names) = (view.services().get(&task.service_id)?, view.needed_names(task, Some(node)));
     let has_volume_node = service.node_holding_slot_volumes(task.slot).is_some();
     let mut volume_copies = view.copies_of_slot(task, Some(node));
     // Also look up the volume copies by name, because a renamed service has no slot recorded on the copy that it takes over.
@@ -38,11 +40,9 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         if copy.is_unconfirmed && node_id == id {
             data_guard::describe(DataProblem::Missing, name, hostname)
         } else if task.slot != 0 && view.node(node_id).is_none() {
-            // Do not wait for volume data that was released when its service was removed. A recreated service starts without the old data,
-            // and only gets a warning.
-            view.data_problem(copy).filter(|_| !view.volume_data(copy).is_some_and(|data| data.is_released))
+            view.data_problem(copy)
         } else {
-            (has_volume_node && view.volume_copy(name, id).is_none()).then(|| {
+            (has_volume_node && view.volume_copy(name, id).is_none() && !is_directory(name)).then(|| {
                 let (target_host, accept_hint) = (node.hostname(), data_guard::accept_command(name, hostname));
                 format!(
                     "volume {name} is on {hostname}, and the task's other volumes are on {target_host}: run `skep volume move {name} \
@@ -52,7 +52,7 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
         }
     });
     unavailable_reason.map(|text| (TaskReason::DataUnavailable, text)).or_else(|| {
-        let writing_task_name = earlier_writer(view, task, node)?.name();
+        let writing_task_name = earlier_writer(view, task, node).filter(|_| service.guards_data())?.name();
         Some((
             TaskReason::PreviousTask,
             format!("waits until task {writing_task_name} has stopped writing to its volumes"),
@@ -60,31 +60,21 @@ pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(Task
     })
 }
 
-/// Says why a `single` task must wait if another `single` service runs the same program on its volume, as after a rename. Between that
-/// service's tasks the older service has the volume, so that the two never start at once.
-fn find_second_instance(view: &View, task: &Task, node: &Node) -> Option<String> {
-    let service = view.services().get(&task.service_id).filter(|_| task.spec.single)?;
-    let others = view.services().values().filter(|it| it.id != service.id && it.spec.task.single && !it.pending_delete);
-    let holds_volume = |other: &Service, other_task: &Task| {
-        let is_next = other_task.is_desired_to_run()
-            && other.node_holding_slot_volumes(other_task.slot) == Some(node.id.as_str())
-            && (other.meta.created_at_ns, &other.id) < (service.meta.created_at_ns, &service.id);
-        (is_next || other_task.node_id == node.id && other_task.is_on_its_node())
-            && program_of(other_task) == program_of(task)
-            && task.shares_writable_volume(other_task, Some(node))
+/// By slot, the node on which the predecessor of one of `tasks` has had anonymous volumes. They pin few slots, but an update should keep
+/// them all.
+pub(super) fn nodes_with_anonymous_volumes<'a>(view: &'a View, tasks: &[&Task]) -> BTreeMap<u64, &'a str> {
+    let Some(first) = tasks.first().filter(|task| task.job_iteration.is_none() && task.slot != 0) else {
+        return BTreeMap::new();
     };
-    let other =
-        others.into_iter().find(|other| view.tasks_of_service(&other.id).any(|it| holds_volume(other, it)))?.name();
-    Some(format!(
-        "the `single` service {other} runs the same program on this task's volume: remove that service, or give this one a volume of \
-         its own"
-    ))
-}
-
-/// The image without its version, the command and the arguments.
-fn program_of(task: &Task) -> (&str, &[String], &[String]) {
-    let container = &task.spec.container;
-    (task.spec.image_name(), &container.command, &container.args)
+    let has_volumes = |task: &&Task| {
+        task.has_started() && task.mounted_data().is_some_and(|it| it.has_unwritten || !it.written.is_empty())
+    };
+    let mut earlier = Vec::from_iter(view.tasks_of_service(&first.service_id).map(AsRef::as_ref).filter(has_volumes));
+    earlier.sort_by_key(|task| task.created_at_version);
+    let mut nodes = BTreeMap::from_iter(earlier.into_iter().map(|task| (task.slot, task.node_id.as_str())));
+    // A task that is being rebalanced has a node already.
+    tasks.iter().filter(|task| !task.preferred_node.is_empty()).for_each(|task| _ = nodes.remove(&task.slot));
+    nodes
 }
 
 /// Finds a task that is shutting down but may still write to the volumes of `task`. It belongs either to a removed service, or to the same

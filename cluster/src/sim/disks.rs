@@ -7,11 +7,10 @@ use futures::FutureExt;
 
 use super::World;
 use crate::api::{DataFinding, DataIdentity, DataProbeResult, VolumeStepResult};
-use crate::api::{FoundMount, FoundVolume, KeptVolumes};
+use crate::api::{FoundMount, FoundVolume, KeptVolumes, MountedData, Storage};
 use crate::data_guard::{self, LocalData};
 use crate::inventory::collector::Collector;
 use crate::model::{Cluster, Task, TaskCause, TaskReport, TaskState};
-use crate::store::releases::STACK_LABEL;
 use crate::store::{View, update};
 use crate::version::LEVEL;
 use crate::volumes::probes::{Probe, ProbePlanner};
@@ -21,10 +20,10 @@ pub(super) struct Volume {
     pub data: LocalData,
     /// The mark by which a local prune keeps it; empty if it has none.
     pub keep_reason: String,
-    /// The stack in its labels.
-    pub stack: String,
-    pub created_ns: i64,
-    /// The containers outside the swarm that mount it, and the tasks for which it is anonymous.
+    /// No task has written to it.
+    pub is_empty: bool,
+    pub storage: Storage,
+    /// The containers outside the swarm that mount it.
     pub mounts: Vec<FoundMount>,
 }
 
@@ -61,17 +60,33 @@ impl Disks {
                 return Err(task.clone().with_error(TaskCause::data_unavailable(&name), &text).to_report().into());
             }
         }
-        let stack = task.service_annotations.labels.get(STACK_LABEL).cloned().unwrap_or_default();
         for name in task.volume_names(view.node_of(task)) {
             let data = LocalData::new(DataIdentity { id: self.new_id(), ..DataIdentity::default() }, false);
-            self.by_node.entry(task.node_id.to_string()).or_default().entry(name).or_insert(Volume {
-                data,
-                stack: stack.clone(),
-                created_ns: task.meta.created_at_ns,
-                ..Volume::default()
-            });
+            self.by_node
+                .entry(task.node_id.to_string())
+                .or_default()
+                .entry(name)
+                .or_insert(Volume { data, ..Volume::default() });
         }
         Ok(())
+    }
+
+    /// Adds what a node finds at a task's mounts. A bind mount of a path that ends with `.sock` is a socket, and the images whose names start
+    /// with `postgres` declare every mount as a `VOLUME`.
+    pub(super) fn with_mounted_data(&self, task: &Task, mut report: TaskReport) -> TaskReport {
+        let mut data = MountedData::default();
+        for mount in task.spec.container.mounts.iter().filter(|it| !it.read_only && !it.source.ends_with(".sock")) {
+            let volume = self.by_node.get(task.node_id.as_str()).and_then(|disk| disk.get(&mount.source));
+            match volume.is_some_and(|it| it.storage == Storage::Shared)
+                || mount.volume_driver_options.contains_key("type")
+            {
+                true => data.shared.push(mount.target.clone()),
+                false => data.local.push(mount.target.clone()),
+            }
+            data.declared.extend(task.spec.container.image.starts_with("postgres").then(|| mount.target.clone()));
+        }
+        report.status.container.iter_mut().for_each(|container| container.data = Some(data.clone()));
+        report
     }
 
     fn answer(&mut self, probe: &Probe) -> VolumeStepResult {
@@ -112,7 +127,7 @@ impl World {
 
     /// Has the nodes report their volumes now, as a plan does.
     pub(super) fn refresh_inventory(&mut self) {
-        self.inventory.refresh(self.store.as_ref()).now_or_never();
+        self.inventory.refresh(self.store.as_ref(), Vec::new()).now_or_never();
         self.probe_disks();
     }
 
@@ -127,12 +142,15 @@ impl World {
         for mut request in collector.plan(&self.view, disks.elapsed) {
             let node = request.node_id.to_string();
             let describe = |(name, volume): (&String, &Volume)| {
-                let Volume { data, stack, created_ns, mounts, .. } = volume.clone();
-                let (identity, has_files) = (Some(data.identity), !data.is_emptied);
-                (name.clone(), FoundVolume { identity, has_files, stack, created_ns, mounts, ..FoundVolume::default() })
+                let Volume { data, is_empty, storage, mounts, .. } = volume.clone();
+                let (identity, has_files) = (Some(data.identity), !is_empty && storage != Storage::Shared);
+                (
+                    name.clone(),
+                    FoundVolume { identity, has_files, storage: storage.into(), mounts, ..FoundVolume::default() },
+                )
             };
             let report = (!self.cut_off.contains(&node)).then(|| {
-                disks.kept.extend(request.kept.take().map(|kept| (node.clone(), kept)));
+                disks.kept.extend(request.message.kept.take().map(|kept| (node.clone(), kept)));
                 disks.by_node.get(&node).into_iter().flatten().map(describe).collect()
             });
             collector.finish(request, report);

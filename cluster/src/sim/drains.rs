@@ -22,7 +22,9 @@ fn on(world: &World, node: &str) -> usize {
     world.running().values().filter(|name| *name == node).count()
 }
 
+/// With a volume to which the tasks are not pinned.
 fn with_volume(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.no_volume_affinity = true;
     let mut mount = Mount { source: "data".into(), target: "/data".into(), ..Mount::default() };
     mount.set_type(MountType::Volume);
     spec.task.container.mounts = vec![mount];
@@ -88,8 +90,8 @@ fn node_drain_keeps_the_old_task_while_its_replacement_fails() {
 }
 
 #[test]
-fn node_drain_without_spare_capacity_respects_max_unavailable() {
-    for (allowed, remaining) in [(None, 1), (Some(0), 2), (Some(9), 0)] {
+fn node_drain_without_spare_capacity_stops_no_task() {
+    for allowed in [None, Some(0), Some(9)] {
         let mut world = World::new(2, 0);
         let mut spec = replicated(4, "x");
         // Two tasks use all of a node's CPUs.
@@ -99,7 +101,7 @@ fn node_drain_without_spare_capacity_respects_max_unavailable() {
         world.ticks(6);
         drain(&mut world, "node0");
         world.ticks(30);
-        assert_eq!((on(&world, "node0"), on(&world, "node1")), (remaining, 2), "{allowed:?}");
+        assert_eq!((on(&world, "node0"), on(&world, "node1")), (2, 2), "{allowed:?}");
         world.add_node("node2");
         world.ticks(20);
         assert_eq!((on(&world, "node0"), on(&world, "node2")), (0, 2), "{allowed:?}");
@@ -107,14 +109,17 @@ fn node_drain_without_spare_capacity_respects_max_unavailable() {
 }
 
 #[test]
-fn node_drain_stops_tasks_constrained_to_that_node() {
+fn node_drain_stops_tasks_constrained_to_that_node_only_on_request() {
     let mut world = World::new(2, 0);
     let mut spec = replicated(3, "x");
     spec.task.placement.constraints = vec!["node.hostname==node0".into()];
     world.add_service("s", spec).unwrap();
     world.ticks(6);
     drain(&mut world, "node0");
-    world.ticks(3);
+    world.ticks(10);
+    assert_eq!(on(&world, "node0"), 3);
+    world.change_node("node0", super::volumes::stop_tasks);
+    world.ticks(10);
     assert!(world.running().is_empty());
     world.set_availability("node0", NodeAvailability::Active).unwrap();
     world.ticks(6);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use itertools::Itertools;
 
 use super::disks::Volume;
-use super::volume_identity::{CONVERGENCE_ROUNDS, assert_waits, change, data_ids, deploy, switch, world_with};
-use super::volumes::stateful;
+use super::volume_identity::{CONVERGENCE_ROUNDS, assert_waits, data_ids, deploy, switch, world_with};
+use super::volumes::{labelled, stateful};
 use super::*;
 use crate::api::{CheckVolumesRequest, FoundMount};
 use crate::api::{DataIdentity, ObjectKind, VolumeOperationKind};
@@ -19,36 +19,36 @@ use crate::store::{create, remove};
 use crate::volumes::{distrust_saved_volumes, existing};
 
 /// Puts files in the volume `data` of a node. Their data ID is the node's name.
-fn import(world: &mut World, node: &str) {
+pub(super) fn import(world: &mut World, node: &str) {
     let data = LocalData::new(DataIdentity { id: node.into(), ..DataIdentity::default() }, false);
     world.disk(node).insert("data".into(), Volume { data, ..Volume::default() });
 }
 
-fn nodes_of(world: &World, service: &str) -> Vec<String> {
+pub(super) fn nodes_of(world: &World, service: &str) -> Vec<String> {
     world.up(service).iter().map(|task| task.node_id.to_string()).collect()
 }
 
-fn on_node(node: &str, mut spec: ServiceSpec) -> ServiceSpec {
+pub(super) fn on_node(node: &str, mut spec: ServiceSpec) -> ServiceSpec {
     spec.task.placement.constraints = vec![format!("node.hostname=={node}")];
     spec
 }
 
 /// The service `db` of a stack, with its volume `data`.
-fn in_stack(stack: &str) -> ServiceSpec {
+pub(super) fn in_stack(stack: &str) -> ServiceSpec {
     let mut spec = stateful(1);
     spec.annotations.labels.insert(STACK_LABEL.into(), stack.into());
     spec.task.container.mounts[0].source = format!("{stack}_data");
     spec
 }
 
-fn plan_warnings(world: &mut World, name: &str, mut spec: ServiceSpec) -> String {
+pub(super) fn plan_warnings(world: &mut World, name: &str, mut spec: ServiceSpec) -> String {
     spec.annotations.name = name.into();
     world.refresh_inventory();
     let request = CheckVolumesRequest { specs: vec![spec.into()], ..CheckVolumesRequest::default() };
     preview(&world.view, &world.inventory.get(), request, world.now_ns()).join("\n")
 }
 
-fn problems(world: &mut World) -> String {
+pub(super) fn problems(world: &mut World) -> String {
     world.refresh_inventory();
     find_problems(&world.view, &world.inventory.get())
         .iter()
@@ -65,7 +65,7 @@ fn use_existing(world: &mut World, node: &str) -> Result<(), String> {
 }
 
 #[track_caller]
-fn assert_contains(text: &str, fragment: &str) {
+pub(super) fn assert_contains(text: &str, fragment: &str) {
     assert!(text.contains(fragment), "expected {fragment:?} in {text:?}");
 }
 
@@ -77,7 +77,7 @@ fn volume_that_was_imported_since_the_last_report_decides_the_node() {
         import(&mut world, node);
         deploy(&mut world, "s", stateful(1));
         assert_eq!(data_ids(&mut world, "s")[&1], node);
-        assert_eq!((world.up("s")[0].volume_warning.clone(), problems(&mut world)), Default::default());
+        assert_eq!(problems(&mut world), "");
     }
 }
 
@@ -145,14 +145,13 @@ fn task_waits_while_a_container_outside_the_swarm_writes_to_its_volume() {
     import(&mut world, "node1");
     let mount = FoundMount { container: "old-db".into(), is_writable: true, ..FoundMount::default() };
     world.disk("node1").get_mut("data").unwrap().mounts.push(mount);
-    world.add_service("s", stateful(2)).unwrap();
-    deploy(&mut world, "worker", ServiceSpec { volume_affinity: false, ..stateful(1) });
+    world.add_service("s", labelled("shared", stateful(2))).unwrap();
+    deploy(&mut world, "worker", stateful(1));
     assert_waits(&world, "s", "container old-db on node1 writes to volume data");
     assert!(world.running().is_empty());
     world.disk("node1").get_mut("data").unwrap().mounts.clear();
     world.ticks(CONVERGENCE_ROUNDS);
     assert_eq!([&data_ids(&mut world, "s")[&1], &data_ids(&mut world, "worker")[&1]], ["node1"; 2]);
-    assert_eq!(world.up("worker")[0].volume_warning, "");
 }
 
 #[test]
@@ -171,40 +170,16 @@ fn service_that_is_created_again_while_its_node_is_down_still_waits_after_the_re
 }
 
 #[test]
-fn two_single_services_on_one_volume_are_a_problem() {
-    let mut spec = stateful(1);
-    spec.task.single = true;
-    let mut world = world_with(2, spec.clone());
-    deploy(&mut world, "sidecar", stateful(1));
-    assert_eq!(problems(&mut world), "");
-    spec.task.container.args.push("--other".into());
-    deploy(&mut world, "renamed", spec);
-    assert_contains(&problems(&mut world), "renamed and s both write to volume data");
-}
-
-#[test]
 fn services_and_jobs_that_share_a_volume_run_together() {
     let mut world = World::with_disks(3, 0);
     world.add_service("web", stateful(1)).unwrap();
     deploy(&mut world, "worker", stateful(1));
-    deploy(&mut world, "reader", ServiceSpec { volume_affinity: false, ..stateful(2) });
+    deploy(&mut world, "reader", reader(stateful(2)));
     let mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 });
-    let job = ServiceSpec { mode, volume_affinity: false, ..stateful(1) };
+    let job = ServiceSpec { mode, ..stateful(1) };
     deploy(&mut world, "dump", job);
     let tasks = Vec::from_iter(world.view.tasks().values().map(|task| (task.has_started(), task.node_id.as_str())));
     assert_eq!(tasks, [(true, "node0"); 5]);
-    assert!(world.view.tasks().values().all(|task| task.volume_warning.is_empty()));
-}
-
-#[test]
-fn services_that_have_separate_copies_of_a_volume_are_a_problem_unless_constraints_separate_them() {
-    let mut world = world_with(2, on_node("node0", stateful(1)));
-    let worker = on_node("node1", stateful(1));
-    assert_contains(&plan_warnings(&mut world, "worker", worker.clone()), "not that of s.1 on node0");
-    deploy(&mut world, "worker", worker);
-    assert_eq!(problems(&mut world), "");
-    change(&mut world, |spec| spec.task.placement.constraints.clear());
-    assert_contains(&problems(&mut world), "s on node0 and worker on node1 have separate volumes data");
 }
 
 #[test]
@@ -227,80 +202,9 @@ fn task_follows_its_data_after_a_restore_of_an_older_swarm_state() {
     assert!(restored.is_kept("renamed", "data"));
 }
 
-#[test]
-fn renamed_stack_is_warned_of_its_unused_volume_and_a_preview_is_not() {
-    let mut world = World::with_disks(2, 0);
-    deploy(&mut world, "shop_db", in_stack("shop"));
-    assert_eq!(plan_warnings(&mut world, "preview_db", in_stack("preview")), "");
-    deploy(&mut world, "preview_db", in_stack("preview"));
-    assert_eq!(world.up("preview_db")[0].volume_warning, "");
-
-    world.remove_service("shop_db").unwrap();
-    world.ticks(CONVERGENCE_ROUNDS);
-    let warning = "volume store_data starts empty, while the unused volume shop_data on node0 has data";
-    assert_contains(&plan_warnings(&mut world, "store_db", in_stack("store")), warning);
-    deploy(&mut world, "store_db", in_stack("store"));
-    assert_contains(&world.up("store_db")[0].volume_warning, warning);
-    assert!(world.is_kept("node0", "shop_data"));
-    world.update_service("store_db", image("db2")).unwrap();
-    world.ticks(CONVERGENCE_ROUNDS);
-    assert!(world.up("store_db")[0].volume_warning.is_empty());
-    world.update_service("store_db", scale(0)).unwrap();
-    world.ticks(60);
-    assert!(world.is_kept("node0", "shop_data"), "nobody has said that the data is not needed");
-    for service in ["store_db", "preview_db"] {
-        world.remove_service(service).unwrap();
-    }
-    world.ticks(CONVERGENCE_ROUNDS);
-    assert!(!world.is_kept("node0", "shop_data"));
-}
-
-/// Removes a stack's `db`, and deploys it in another stack. Returns whether the plan names the old volume, whether the task does, and
-/// whether a prune keeps it.
-fn replace_stack(world: &mut World, old: &str, new: &str, spec: ServiceSpec) -> [bool; 3] {
-    let (node, old_volume) = (nodes_of(world, &format!("{old}_db")).remove(0), format!("{old}_data"));
-    world.remove_service(&format!("{old}_db")).unwrap();
-    world.ticks(CONVERGENCE_ROUNDS);
-    let name = format!("{new}_db");
-    let plan = plan_warnings(world, &name, spec.clone());
-    deploy(world, &name, spec);
-    world.ticks(60);
-    let warning = world.up(&name)[0].volume_warning.clone();
-    [plan.contains(&old_volume), warning.contains(&old_volume), world.is_kept(&node, &old_volume)]
-}
-
-#[test]
-fn status_tells_a_later_preview_from_a_rename_and_a_prune_keeps_the_old_volume_of_both() {
-    for (running, old, new, is_problem) in [
-        ("shop", "pr-1", "pr-2", false),
-        ("shop", "pr1", "pr2", false),
-        ("shop", "shop-qa", "shop-fix-login", false),
-        ("staging", "prod", "live", true),
-        ("staging", "erp-prod", "erp-production", true),
-    ] {
-        let mut world = World::with_disks(2, 0);
-        [running, old].into_iter().for_each(|stack| deploy(&mut world, &format!("{stack}_db"), in_stack(stack)));
-        assert_eq!(replace_stack(&mut world, old, new, in_stack(new)), [true, is_problem, true], "{new}");
-    }
-    let mut world = World::with_disks(2, 0);
-    deploy(&mut world, "shop-v1_db", in_stack("shop-v1"));
-    assert_eq!(replace_stack(&mut world, "shop-v1", "shop-v2", in_stack("shop-v2")), [true; 3]);
-}
-
-fn reader(mut spec: ServiceSpec) -> ServiceSpec {
-    (spec.volume_affinity, spec.task.container.mounts[0].read_only) = (false, true);
+pub(super) fn reader(mut spec: ServiceSpec) -> ServiceSpec {
+    spec.task.container.mounts[0].read_only = true;
     spec
-}
-
-#[test]
-fn rename_is_reported_also_if_a_reader_gets_the_new_volume_first() {
-    let mut world = World::with_disks(2, 0);
-    deploy(&mut world, "shop_db", in_stack("shop"));
-    deploy(&mut world, "shop_report", reader(in_stack("shop")));
-    ["shop_db", "shop_report"].into_iter().for_each(|name| world.remove_service(name).unwrap());
-    world.ticks(CONVERGENCE_ROUNDS);
-    deploy(&mut world, "store_report", reader(in_stack("store")));
-    assert_contains(&world.up("store_report")[0].volume_warning, "the unused volume shop_data");
 }
 
 #[test]
@@ -318,7 +222,7 @@ fn reader_waits_with_the_owner_for_the_data_of_a_removed_node() {
 }
 
 #[test]
-fn stack_that_is_deployed_again_right_after_a_prune_starts_without_a_warning() {
+fn stack_that_is_deployed_again_right_after_a_prune_starts_afresh() {
     let mut world = World::with_disks(2, 0);
     deploy(&mut world, "qa_db", in_stack("qa"));
     world.remove_service("qa_db").unwrap();
@@ -327,26 +231,7 @@ fn stack_that_is_deployed_again_right_after_a_prune_starts_without_a_warning() {
     plan_warnings(&mut world, "qa_db", in_stack("qa"));
     world.ticks(1);
     deploy(&mut world, "qa_db", in_stack("qa"));
-    assert_eq!(world.up("qa_db")[0].volume_warning, "");
-}
-
-#[test]
-fn unused_volume_of_another_program_is_no_problem_although_it_has_the_same_key() {
-    let mut world = World::with_disks(2, 0);
-    deploy(&mut world, "shop_db", in_stack("shop"));
-    world.remove_service("shop_db").unwrap();
-    world.ticks(CONVERGENCE_ROUNDS);
-    deploy(&mut world, "wiki_files", in_stack("wiki"));
-    assert_eq!(world.up("wiki_files")[0].volume_warning, "");
-}
-
-#[test]
-fn plan_names_the_unused_volume_if_a_stack_and_the_key_are_renamed_together() {
-    let mut world = World::with_disks(2, 0);
-    deploy(&mut world, "shop_db", in_stack("shop"));
-    let mut renamed = in_stack("store");
-    renamed.task.container.mounts[0].source = "store_postgres".into();
-    assert_eq!(replace_stack(&mut world, "shop", "store", renamed), [true, false, true]);
+    assert_eq!(world.up("qa_db").len(), 1);
 }
 
 #[test]
@@ -378,65 +263,18 @@ fn task_waits_for_a_silent_node_despite_a_mirror_of_its_volume_or_a_new_node_wit
 }
 
 #[test]
-fn second_single_service_with_the_same_program_waits_for_the_first_to_go() {
-    let mut spec = stateful(1);
-    spec.task.single = true;
-    let mut world = world_with(2, spec.clone());
-    assert_contains(&plan_warnings(&mut world, "renamed", spec.clone()), "service s runs the same program");
-    deploy(&mut world, "renamed", spec.clone());
-    change(&mut world, |spec| spec.task.container.env.push("A=b".into()));
-    assert_waits(&world, "renamed", "service s runs the same program");
-    assert_eq!(nodes_of(&world, "s"), ["node0"]);
-
-    spec.task.container.args.push("backup".into());
-    deploy(&mut world, "sidecar", spec);
-    assert_eq!(nodes_of(&world, "sidecar"), ["node0"]);
-    world.remove_service("s").unwrap();
-    world.ticks(CONVERGENCE_ROUNDS);
-    assert_eq!(nodes_of(&world, "renamed"), ["node0"]);
-}
-
-#[test]
-fn stack_is_warned_of_an_imported_volume_with_its_key() {
-    for (name, is_meant) in [("data", true), ("old_data", true), ("metadata", false)] {
-        let mut world = World::with_disks(2, 0);
-        world.disk("node1").insert(name.into(), Volume::default());
-        let warnings = plan_warnings(&mut world, "shop_db", in_stack("shop"));
-        assert_eq!(warnings.contains(&format!("the unused volume {name} on node1")), is_meant, "{warnings}");
-    }
-}
-
-#[test]
-fn replicas_share_a_volume_after_a_constraint_and_the_printed_command() {
-    let mut world = world_with(3, stateful(1));
-    deploy(&mut world, "worker", ServiceSpec { volume_affinity: false, ..stateful(1) });
-    change(&mut world, scale(3));
-    let remedy = "add the constraint node.hostname==node0, and run `skep volume use-existing data --from node0`";
-    assert_eq!(world.up("s").iter().filter(|task| task.volume_warning.ends_with(remedy)).count(), 2);
-    change(&mut world, |spec| *spec = on_node("node0", spec.clone()));
-    // The update reaches one replica at a time.
-    for _ in 0..2 {
-        assert!(world.view.unassigned_tasks().any(|task| task.status.err.contains("skep volume use-existing")));
-        use_existing(&mut world, "node0").unwrap();
-    }
-    assert_eq!(nodes_of(&world, "s"), ["node0"; 3]);
-    assert!(world.up("s").iter().all(|task| task.volume_warning.is_empty()));
-    assert_eq!(problems(&mut world), "");
-}
-
-#[test]
-fn task_that_follows_a_service_is_not_warned_of_an_unused_copy() {
+fn task_follows_the_service_and_not_an_unused_copy() {
     let mut world = world_with(2, stateful(1));
     import(&mut world, "node1");
     world.refresh_inventory();
-    deploy(&mut world, "reader", ServiceSpec { volume_affinity: false, ..stateful(1) });
-    assert_eq!((nodes_of(&world, "reader"), world.up("reader")[0].volume_warning.as_str()), (vec!["node0".into()], ""));
+    deploy(&mut world, "reader", stateful(1));
+    assert_eq!(nodes_of(&world, "reader"), ["node0"]);
     assert_contains(&problems(&mut world), "the one on node1 has other data");
 }
 
 #[test]
 fn changed_reports_cause_no_store_writes() {
-    let mut world = world_with(3, ServiceSpec { volume_affinity: false, ..stateful(3) });
+    let mut world = world_with(3, labelled("separate", stateful(3)));
     let version = world.view.version();
     world.disk("node1").insert("unrelated".into(), Volume::default());
     world.ticks(120);
@@ -463,8 +301,11 @@ fn plan_does_not_warn_of_a_task_that_stays_on_its_node() {
     let mut world = World::with_disks(2, 0);
     import(&mut world, "node1");
     deploy(&mut world, "s", stateful(1));
-    let mut spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
+    let mut spec = stateful(1);
     spec.task.placement.constraints = vec!["node.hostname!=absent".into()];
     assert_eq!(plan_warnings(&mut world, "s", spec.clone()), "");
-    assert_contains(&plan_warnings(&mut world, "s", on_node("node0", spec)), "data left behind on node1");
+    assert_contains(
+        &plan_warnings(&mut world, "s", on_node("node0", spec)),
+        "the constraints exclude node1, which has the data",
+    );
 }

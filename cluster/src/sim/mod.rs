@@ -28,6 +28,8 @@ mod crashes;
 #[cfg(test)]
 mod cron;
 #[cfg(test)]
+mod data_rules;
+#[cfg(test)]
 mod disks;
 #[cfg(test)]
 mod drains;

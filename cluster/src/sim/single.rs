@@ -152,7 +152,7 @@ fn pinned_single_task_runs_on_until_its_node_answers_or_is_removed() {
         assert_eq!(world.running(), original);
 
         // The node cannot learn that the pin is gone.
-        world.update_service("s", |spec| spec.volume_affinity = false).unwrap();
+        world.update_service("s", |spec| spec.no_volume_affinity = true).unwrap();
         world.pass(3 * 24 * 3600 * SECOND);
         (0..120).for_each(|_| slots.tick(&mut world));
         assert_eq!(world.running(), original);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
-use super::volumes::stateful;
+use super::volumes::separate;
 use super::*;
 use crate::model::{
     Mode, NodeAvailability, Phase, Service, ServiceSpec, Task, UpdateConfig, UpdateFailureAction, UpdateOrder,
@@ -88,7 +88,7 @@ prop_compose! {
 }
 
 fn spec(kind: Kind, config: UpdateConfig) -> ServiceSpec {
-    let mut spec = if kind.has_volume && !kind.is_global { stateful(2) } else { replicated(2, WORKING_IMAGES[0]) };
+    let mut spec = if kind.has_volume && !kind.is_global { separate(2) } else { replicated(2, WORKING_IMAGES[0]) };
     spec.update = Some(config);
     spec.rollback = Some(UpdateConfig { parallelism: 1, order: config.order, ..UpdateConfig::default() });
     match kind.is_global {
@@ -161,7 +161,7 @@ fn is_as_wanted(world: &World) -> bool {
 /// Checks that the service converges. Only nodes that hold its tasks' volumes are brought back.
 fn gets_there(mut world: World) -> Result<(), TestCaseError> {
     for node in (0..FAULTY_NODE_COUNT).map(|number| format!("node{number}")) {
-        if service(&world).spec.volume_affinity {
+        if service(&world).has_volume_affinity() {
             world.heal(&node);
             world.set_availability(&node, NodeAvailability::Active).unwrap();
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::disks::Disk;
-use super::volumes::stateful;
+use super::volumes::{labelled, separate, stateful};
 use super::*;
 use crate::api::{AcceptLossRequest, ObjectKind, OperationDetails, VolumeOperation, VolumeOperationKind, VolumePhase};
 use crate::data_guard::waits_for_data;
@@ -108,8 +108,7 @@ pub(super) fn switch(world: &mut World, kind: VolumeOperationKind, volumes: &[&s
 #[test]
 fn task_waits_until_volume_data_returns_or_loss_is_accepted() {
     for (mode, (damage, reason)) in itertools::iproduct!([Mode::Replicated(1), Mode::Global], DAMAGES) {
-        let mut world = world_with(1, ServiceSpec { mode, volume_affinity: false, ..stateful(1) });
-        change_cluster(&mut world, |cluster| cluster.spec.default_volume_affinity = true);
+        let mut world = world_with(1, ServiceSpec { mode, ..stateful(1) });
         assert!(accept_loss(&mut world, "data").unwrap_err().contains("not known to be missing"));
         let (original, intact) = (data_ids(&mut world, "s"), world.disk("node0").clone());
         reboot(&mut world, damage);
@@ -136,7 +135,7 @@ fn node_does_not_start_tasks_with_missing_volume_until_operator_accepts_data_los
     change(&mut world, scale(0));
     world.disk("node0").clear();
     world.update_service("s", scale(1)).unwrap();
-    deploy(&mut world, "job", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..spec });
+    deploy(&mut world, "job", ServiceSpec { mode: Mode::GlobalJob, ..spec });
     for service in ["s", "job"] {
         assert_waits(&world, service, "was not found");
         assert_eq!(world.view.tasks_of_service(service).count(), 2, "the assigned task is replaced once");
@@ -149,7 +148,7 @@ fn node_does_not_start_tasks_with_missing_volume_until_operator_accepts_data_los
 #[test]
 fn upgrade_starts_tracking_existing_volumes_and_detects_later_disk_rollback() {
     let mut world = World::with_disks(3, 0);
-    deploy(&mut world, "s", stateful(3));
+    deploy(&mut world, "s", separate(3));
     // A swarm of 0.2.0 has stored no records of the data.
     let records = world
         .view
@@ -164,27 +163,26 @@ fn upgrade_starts_tracking_existing_volumes_and_detects_later_disk_rollback() {
 }
 
 #[test]
-fn task_without_volume_affinity_starts_with_a_warning_after_its_volume_data_is_lost() {
-    for (damage, _) in DAMAGES {
-        let mut world = world_with(1, ServiceSpec { volume_affinity: false, ..stateful(1) });
+fn task_with_disposable_data_starts_after_that_is_lost() {
+    let opt_outs: [fn(&mut World); 3] = [
+        |world| change(world, |spec| *spec = labelled("disposable", spec.clone())),
+        |world| change(world, |spec| spec.no_volume_affinity = true),
+        |world| change_cluster(world, |cluster| cluster.spec.no_default_volume_affinity = true),
+    ];
+    for (opt_out, (damage, _)) in itertools::iproduct!(opt_outs, DAMAGES) {
+        let mut world = world_with(1, stateful(1));
         let original = data_ids(&mut world, "s");
+        opt_out(&mut world);
         reboot(&mut world, damage);
-        assert!(world.up("s")[0].volume_warning.contains("started although volume data"));
+        assert_eq!(world.up("s").len(), 1);
         assert_ne!(data_ids(&mut world, "s"), original);
-        change(&mut world, image("db2"));
-        assert_eq!(world.up("s")[0].volume_warning, "");
     }
 }
 
 #[test]
 fn task_with_lost_volume_starts_empty_after_explicit_operator_action() {
-    let steps: [fn(&mut World); 3] = [
-        |world| change(world, |spec| spec.volume_affinity = false),
-        |world| {
-            world.remove_service("s").unwrap();
-            world.ticks(5);
-            deploy(world, "s", stateful(1));
-        },
+    let steps: [fn(&mut World); 2] = [
+        |world| change(world, |spec| spec.no_volume_affinity = true),
         |world| {
             world.apply(distrust_saved_volumes(&world.view, world.now_ns()));
             world.disk("node0").entry("data".into()).or_default().data.identity.id = "created".into();
@@ -216,7 +214,7 @@ fn task_waits_for_volume_of_removed_node_until_loss_is_accepted() {
 fn renamed_service_replicas_reuse_volumes_after_old_tasks_stop() {
     for source in ["data", "data-{{.Task.Slot}}"] {
         let mut world = World::with_disks(3, 0);
-        let mut spec = stateful(1);
+        let mut spec = separate(1);
         spec.task.container.mounts[0].source = source.into();
         world.set_availability("node0", NodeAvailability::Pause).unwrap();
         deploy(&mut world, "s", spec.clone());
@@ -231,12 +229,11 @@ fn renamed_service_replicas_reuse_volumes_after_old_tasks_stop() {
         world.cut_off.clear();
         world.ticks(CONVERGENCE_ROUNDS);
         assert_eq!(data_ids(&mut world, "new"), original);
-        assert!(world.up("new").iter().all(|task| task.volume_warning.is_empty()));
     }
 }
 
 #[test]
-fn recreated_service_gets_volume_loss_warning() {
+fn recreated_service_waits_for_lost_data_under_any_name() {
     for (name, is_node_removed) in itertools::iproduct!(["s", "new"], [false, true]) {
         let mut world = world_with(2, stateful(1));
         match is_node_removed {
@@ -247,32 +244,33 @@ fn recreated_service_gets_volume_loss_warning() {
         world.remove_service("s").unwrap();
         world.ticks(CONVERGENCE_ROUNDS);
         deploy(&mut world, name, stateful(1));
-        assert!(world.up(name)[0].volume_warning.contains("skep volume restore"), "{name}, {is_node_removed}");
+        assert_waits(&world, name, "skep volume restore");
+        accept_loss(&mut world, "data").unwrap();
+        assert_eq!(world.up(name).len(), 1, "{name}, {is_node_removed}");
     }
 }
 
 #[test]
-fn renamed_service_warns_when_scheduled_on_node_without_its_previous_volume_data() {
-    let spec = ServiceSpec { volume_affinity: false, ..stateful(1) };
+fn renamed_service_waits_for_the_paused_node_that_has_its_data() {
+    let spec = stateful(1);
     let mut world = world_with(2, spec.clone());
     world.remove_service("s").unwrap();
     world.set_availability("node0", NodeAvailability::Pause).unwrap();
     deploy(&mut world, "new", spec);
-    let task = world.up("new")[0];
-    assert!(task.volume_warning.starts_with("data left behind on node0"), "{task:?}");
+    assert!(world.view.unassigned_tasks().any(|task| task.status.err.starts_with("its volumes are on node0")));
 }
 
 #[test]
 fn recreated_service_reuses_old_volumes_even_if_replica_numbers_were_not_contiguous() {
     for name in ["s", "new"] {
-        let mut world = world_with(3, stateful(3));
+        let mut world = world_with(3, separate(3));
         let original = [1, 3].map(|slot| data_ids(&mut world, "s")[&slot].clone());
         world.cut("node1");
         world.remove_service("s").unwrap();
         world.apply(vec![remove(ObjectKind::Node, "node1")]);
         world.add_node("node3");
         world.ticks(CONVERGENCE_ROUNDS);
-        deploy(&mut world, name, stateful(2));
+        deploy(&mut world, name, separate(2));
         assert_eq!(Vec::from_iter(data_ids(&mut world, name).into_values()), original);
         world.update_service(name, scale(3)).unwrap();
         world.ticks(CONVERGENCE_ROUNDS);
@@ -281,13 +279,13 @@ fn recreated_service_reuses_old_volumes_even_if_replica_numbers_were_not_contigu
 }
 
 #[test]
-fn task_warns_if_replicas_share_a_volume_or_volume_data_is_left_on_another_node() {
-    let mut world = world_with(2, stateful(2));
+fn replica_that_needs_a_copy_of_its_own_waits_for_a_free_node() {
+    let mut world = world_with(2, separate(2));
     change(&mut world, scale(3));
-    assert!(world.up("s").iter().all(|task| task.volume_warning.contains("with another replica") == (task.slot == 3)));
-    world.remove_service("s").unwrap();
-    deploy(&mut world, "new", stateful(1));
-    assert!(world.up("new")[0].volume_warning.starts_with("data left behind on node1"));
+    assert!(world.view.unassigned_tasks().any(|task| task.status.err.contains("each replica needs its own data")));
+    world.add_node("node2");
+    world.ticks(CONVERGENCE_ROUNDS);
+    assert_eq!(world.up("s").len(), 3);
 }
 
 #[test]
@@ -301,7 +299,7 @@ fn volume_copy_replaced_by_restore_is_unused_and_kept_for_its_later_writes() {
     assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [true, true]);
     world.remove_service("s").unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
-    deploy(&mut world, "new", stateful(2));
+    deploy(&mut world, "new", separate(2));
     assert_eq!(Vec::from_iter(world.up("new").iter().map(|task| task.node_id.as_str())), ["node1", "node2"]);
     world.update_service("new", scale(3)).unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
@@ -322,17 +320,8 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
     assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [true, true]);
     world.remove_service("s").unwrap();
     world.ticks(CONVERGENCE_ROUNDS);
-    deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });
-    assert!(world.view.tasks_of_service("global").any(|task| task.volume_warning.contains("is an outdated copy")));
-}
-
-#[test]
-fn task_gets_a_warning_if_another_service_has_the_same_volume_on_a_different_node() {
-    let mut world = world_with(2, stateful(1));
-    deploy(&mut world, "dump", ServiceSpec { mode: Mode::GlobalJob, volume_affinity: false, ..stateful(1) });
-    let warned =
-        world.view.tasks_of_service("dump").filter(|it| it.volume_warning.contains("not that of s.1 on node0"));
-    assert_eq!(Vec::from_iter(warned.map(|task| task.node_id.as_str())), ["node1"]);
+    deploy(&mut world, "global", ServiceSpec { mode: Mode::GlobalJob, ..stateful(1) });
+    assert_waits(&world, "global", "is an outdated copy");
 }
 
 #[test]
@@ -347,6 +336,8 @@ fn service_rollback_finds_volumes_of_previous_spec() {
         mounts.extend(has_logs.then_some(logs));
         let mut world = world_with(2, spec);
         let original = data_ids(&mut world, "s");
+        world.disk("node0").entry("v16".into()).or_default();
+        world.refresh_inventory();
         change(&mut world, |spec| spec.task.container.mounts[0].source = "v16".into());
         switch(&mut world, VolumeOperationKind::Move, if has_logs { &["logs", "v16"] } else { &["v16"] });
         assert_eq!(world.up("s")[0].node_id, "node1");
@@ -363,22 +354,29 @@ fn service_rollback_finds_volumes_of_previous_spec() {
 }
 
 #[test]
-fn start_first_update_never_runs_two_writers_with_volume_affinity() {
-    for (canary, volume_affinity) in [(0, true), (1, true), (0, false)] {
+fn start_first_update_runs_two_writers_only_outside_a_volume_of_the_image() {
+    for (canary, program, label, overlaps) in [
+        (0, "postgres", "separate", false),
+        (1, "postgres", "separate", false),
+        (0, "web", "separate", true),
+        (0, "postgres", "shared", true),
+    ] {
         let config = UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst, ..UpdateConfig::default() };
         let (update, rollback) = (Some(UpdateConfig { canary, ..config }), Some(config));
-        let mut world = world_with(2, ServiceSpec { update, rollback, volume_affinity, ..stateful(2) });
-        change(&mut world, image("db2"));
-        assert!(world.images("s").contains_key("db2"));
+        let mut spec = labelled(label, ServiceSpec { update, rollback, ..stateful(2) });
+        spec.task.container.image = program.into();
+        let mut world = world_with(2, spec);
+        change(&mut world, |spec| spec.task.container.image = format!("{program}2"));
+        assert!(world.images("s").contains_key(&format!("{program}2")));
         world.roll_back_service("s").unwrap();
         world.ticks(CONVERGENCE_ROUNDS);
-        assert_eq!((world.images("s")["db"], world.doubles.is_empty()), (2, volume_affinity));
+        assert_eq!((world.images("s")[program], !world.doubles.is_empty()), (2, overlaps), "{program}, {label}");
     }
 }
 
 #[test]
 fn scale_down_keeps_the_replica_with_the_original_volume_even_while_it_restarts() {
-    let mut world = world_with(2, stateful(1));
+    let mut world = world_with(2, separate(1));
     let original = data_ids(&mut world, "s");
     change(&mut world, scale(2));
     world.machines["node0"].stop(&world.up("s")[0].id);
@@ -396,7 +394,7 @@ fn periodic_volume_check_makes_no_store_writes_for_stateless_unpinned_or_stopped
         world.view.version() - version
     };
     assert_eq!(writes(&mut world_with(3, replicated(3, "web"))), 0);
-    assert_eq!(writes(&mut world_with(3, ServiceSpec { volume_affinity: false, ..stateful(3) })), 0);
+    assert_eq!(writes(&mut world_with(3, ServiceSpec { no_volume_affinity: true, ..stateful(3) })), 0);
     let mut world = world_with(3, stateful(1));
     assert_eq!(writes(&mut world), 4);
     change(&mut world, |spec| spec.mode = Mode::Replicated(0));

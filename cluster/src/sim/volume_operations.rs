@@ -18,8 +18,7 @@ use crate::api::{
     BackupConsistency, BackupPolicy, OperationRequest, StartOperationRequest, VolumeAction, VolumeOperation,
     VolumeOperationKind, VolumePhase, VolumeStepResult,
 };
-use crate::model::{Cluster, NodeAvailability, ServiceSpec};
-use crate::store::update;
+use crate::model::{NodeAvailability, ServiceSpec};
 use crate::volumes::distrust_saved_volumes;
 use crate::volumes::probes::record_finding;
 use crate::volumes::steps::{Job, pending_jobs};
@@ -228,10 +227,6 @@ fn policy(schedule: &str) -> BackupPolicy {
     }
 }
 
-fn without_affinity() -> ServiceSpec {
-    ServiceSpec { volume_affinity: false, ..stateful(1) }
-}
-
 #[test]
 fn volume_move_survives_loss_of_either_node_or_leader_in_each_phase() {
     for phase in [VolumePhase::Copying, VolumePhase::Stopping, VolumePhase::Finalizing, VolumePhase::Verifying] {
@@ -295,7 +290,7 @@ fn volume_operations_lose_no_transaction_under_seeded_faults() {
 
 #[test]
 fn volume_move_keeps_source_if_moved_task_fails() {
-    let mut swarm = Swarm::new(0, without_affinity());
+    let mut swarm = Swarm::new(0, stateful(1));
     let (from, to) = (swarm.home(), swarm.other_node());
     swarm.world.machines[&to].set_fate("db", Fate::FailsToStart);
     swarm.start(VolumeOperationKind::Move, &to).unwrap();
@@ -307,7 +302,7 @@ fn volume_move_keeps_source_if_moved_task_fails() {
 
 #[test]
 fn node_drain_moves_volume_while_task_runs() {
-    let mut swarm = Swarm::new(0, ServiceSpec { move_volumes_on_drain: true, ..without_affinity() });
+    let mut swarm = Swarm::new(0, ServiceSpec { move_volumes_on_drain: true, ..stateful(1) });
     let from = swarm.home();
     swarm.world.set_availability(&from, NodeAvailability::Drain).unwrap();
     swarm.ticks(4);
@@ -318,7 +313,7 @@ fn node_drain_moves_volume_while_task_runs() {
 
 #[test]
 fn scheduled_backups_run_once_across_leaders_and_restore_a_lost_node() {
-    let mut swarm = Swarm::new(0, ServiceSpec { backups: vec![policy("* * * * *")], ..without_affinity() });
+    let mut swarm = Swarm::new(0, ServiceSpec { backups: vec![policy("* * * * *")], ..stateful(1) });
     for _ in 0..3 {
         swarm.ticks(60);
         swarm.change_leader();
@@ -355,37 +350,20 @@ fn task_stays_pending_after_swarm_restore_until_its_volume_is_confirmed_to_exist
 }
 
 #[test]
-fn default_volume_affinity_returns_recreated_service_to_its_data() {
-    let mut swarm = Swarm::new(0, without_affinity());
-    let mut cluster = Cluster::clone(swarm.world.view.cluster().unwrap());
-    cluster.spec.default_volume_affinity = true;
-    swarm.world.apply(vec![update(cluster)]);
+fn recreated_service_returns_to_its_moved_data() {
+    let mut swarm = Swarm::new(0, stateful(1));
     swarm.start(VolumeOperationKind::Move, "node2").unwrap();
     swarm.assert_settled();
     swarm.world.remove_service("s").unwrap();
     swarm.ticks(20);
-    swarm.world.add_service("s", without_affinity()).unwrap();
+    swarm.world.add_service("s", stateful(1)).unwrap();
     swarm.assert_settled();
     assert_eq!(swarm.home(), "node2");
 }
 
 #[test]
-fn task_started_away_from_its_volume_gets_a_warning() {
-    let mut swarm = Swarm::new(0, without_affinity());
-    let from = swarm.home();
-    assert_eq!(swarm.world.up("s")[0].volume_warning, "");
-    swarm.world.set_availability(&from, NodeAvailability::Drain).unwrap();
-    swarm.world.ticks(12);
-    assert!(
-        swarm.world.up("s")[0]
-            .volume_warning
-            .starts_with(&format!("data left behind on {from}: the task has a new volume"))
-    );
-}
-
-#[test]
 fn volume_move_onto_another_replicas_volume_is_rejected() {
-    let mut swarm = Swarm::new(0, stateful(1));
+    let mut swarm = Swarm::new(0, super::volumes::labelled("separate", stateful(1)));
     swarm.world.update_service("s", scale(2)).unwrap();
     swarm.world.ticks(10);
     let nodes: Vec<String> = swarm.world.running().into_values().collect();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::api::{MountType, ObjectKind};
-use crate::model::{Cluster, Mount, NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateOrder};
+use crate::model::{Cluster, DATA_LABEL, Mount, NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateOrder};
 use crate::store::{remove, update};
 
 pub(super) fn stateful(replicas: u64) -> ServiceSpec {
@@ -12,7 +12,22 @@ pub(super) fn stateful(replicas: u64) -> ServiceSpec {
     mount.set_type(MountType::Volume);
     let mut spec = replicated(replicas, "db");
     spec.task.container.mounts = vec![mount];
-    ServiceSpec { volume_affinity: true, ..spec }
+    spec
+}
+
+/// A service whose replicas have a copy of the volume each.
+pub(super) fn separate(replicas: u64) -> ServiceSpec {
+    labelled("separate", stateful(replicas))
+}
+
+pub(super) fn labelled(value: &str, mut spec: ServiceSpec) -> ServiceSpec {
+    spec.annotations.labels.insert(DATA_LABEL.into(), value.into());
+    spec
+}
+
+/// `node update --availability drain --stop-tasks`.
+pub(super) fn stop_tasks(node: &mut crate::model::Node) {
+    (node.spec.availability, node.spec.drain_mode) = (NodeAvailability::Drain, crate::api::DrainMode::Stop);
 }
 
 /// The node of each slot's running task.
@@ -25,7 +40,7 @@ fn world_of(nodes: usize, replicas: u64) -> World {
     let mut cluster = Cluster::clone(world.view.cluster().unwrap());
     cluster.spec.task_history_limit = Some(0);
     world.apply(vec![update(cluster)]);
-    world.add_service("s", stateful(replicas)).unwrap();
+    world.add_service("s", if nodes == 1 { stateful(replicas) } else { separate(replicas) }).unwrap();
     world.ticks(8);
     world
 }
@@ -72,36 +87,17 @@ fn volume_affinity_ends_when_it_is_disabled_also_after_the_node_is_removed() {
         let home = places(&world)[&1].clone();
         world.set_availability(&home, NodeAvailability::Drain).unwrap();
         world.ticks(20);
-        assert!(world.running().is_empty(), "it stops with its node");
+        assert_eq!(places(&world)[&1], home, "it keeps serving");
+        assert!(world.up("s")[0].waits_out.contains("its files are there, in volume data"));
         if removes_node {
             world.apply(vec![remove(ObjectKind::Node, &home)]);
             world.ticks(8);
             assert!(world.running().is_empty(), "it waits for its data");
         }
-        world.update_service("s", |spec| spec.volume_affinity = false).unwrap();
+        world.update_service("s", |spec| spec.no_volume_affinity = true).unwrap();
         world.ticks(8);
         assert_ne!(places(&world)[&1], home);
     }
-}
-
-#[test]
-fn volume_affinity_requires_a_named_local_volume() {
-    let mut world = World::new(1, 0);
-    let mut spec = stateful(1);
-    spec.task.container.mounts.clear();
-    assert!(world.add_service("s", spec).unwrap_err().message().contains("needs a local volume that is named"));
-}
-
-#[test]
-fn max_unavailable_zero_keeps_volume_task_on_drained_node() {
-    let mut world = world_of(2, 1);
-    let home = places(&world);
-    let config = UpdateConfig { max_unavailable: Some(0), ..UpdateConfig::default() };
-    world.update_service("s", |spec| spec.update = Some(config)).unwrap();
-    world.set_availability(&home[&1], NodeAvailability::Drain).unwrap();
-    world.ticks(20);
-    assert_eq!(places(&world), home);
-    assert!(world.up("s")[0].waits_out.contains("--max-unavailable 0"));
 }
 
 #[test]
@@ -111,7 +107,7 @@ fn rollback_returns_tasks_to_the_nodes_of_their_volumes() {
     world.add_node("node1");
     let remove_volumes = |spec: &mut ServiceSpec| {
         spec.update = Some(UpdateConfig { parallelism: 1, canary: 1, ..UpdateConfig::default() });
-        (spec.volume_affinity, spec.task.container.mounts) = (false, Vec::new());
+        spec.task.container.mounts.clear();
     };
     world.update_service("s", remove_volumes).unwrap();
     world.ticks(20);
@@ -128,11 +124,11 @@ fn reenabled_volume_affinity_pins_task_to_its_new_node() {
     let home = places(&world)[&1].clone();
     let relocate = |spec: &mut ServiceSpec| {
         spec.update = Some(UpdateConfig { monitor_ns: Some(3600 * SECOND), ..UpdateConfig::default() });
-        (spec.volume_affinity, spec.task.placement.constraints) = (false, vec![format!("node.id!={home}")]);
+        (spec.no_volume_affinity, spec.task.placement.constraints) = (true, vec![format!("node.id!={home}")]);
     };
     world.update_service("s", relocate).unwrap();
     world.ticks(20);
-    world.update_service("s", |spec| spec.volume_affinity = true).unwrap();
+    world.update_service("s", |spec| spec.no_volume_affinity = false).unwrap();
     world.ticks(2);
     assert_ne!(places(&world)[&1], home);
     assert_eq!(world.view.services()["s"].volume_nodes, places(&world));
@@ -187,7 +183,7 @@ fn new_replicas_cannot_displace_a_task_from_the_node_that_has_its_volume() {
 fn update_completes_without_slots_whose_volume_nodes_are_unavailable() {
     let mut world = world_of(3, 3);
     let home = places(&world);
-    world.set_availability(&home[&3], NodeAvailability::Drain).unwrap();
+    world.change_node(&home[&3], stop_tasks);
     world.cut(&home[&2]);
     world.ticks(10);
     world.update_service("s", image("db2")).unwrap();
@@ -200,7 +196,7 @@ fn update_completes_without_slots_whose_volume_nodes_are_unavailable() {
 fn scale_down_keeps_the_replica_with_the_original_data_while_it_waits_for_its_node() {
     let mut world = world_of(2, 1);
     let home = places(&world);
-    world.set_availability(&home[&1], NodeAvailability::Drain).unwrap();
+    world.change_node(&home[&1], stop_tasks);
     for replicas in [1, 2, 1] {
         world.update_service("s", scale(replicas)).unwrap();
         world.ticks(20);

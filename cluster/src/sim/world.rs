@@ -223,9 +223,14 @@ impl World {
     #[cfg(test)]
     pub(super) fn restart_inventory(&mut self) -> crate::inventory::collector::Collector {
         self.inventory = SharedInventory::collected();
-        self.control = self.control.clone().with_inventory(self.inventory.clone());
         self.reconcilers = Brains::since(self.leader_since_ns, &self.inventory);
         crate::inventory::collector::Collector::new(self.inventory.clone())
+    }
+
+    /// A simulated call cannot wait for the nodes' reports, so it gets the last ones.
+    #[cfg(test)]
+    pub(super) fn give_control_the_inventory(&mut self) {
+        self.control = self.control.clone().with_inventory(self.inventory.frozen());
     }
 
     /// Sets the leader's wall clock forward; no time passes.
@@ -414,6 +419,8 @@ impl World {
         &mut self,
         call: impl FnOnce(&ControlService) -> Option<Result<T, Status>>,
     ) -> Result<(), Status> {
+        #[cfg(test)]
+        self.give_control_the_inventory();
         let result = call(&self.control).unwrap_or_else(|| Err(Status::internal("the control API waits")));
         self.view = self.store.view();
         result.map(drop)
@@ -481,7 +488,7 @@ impl World {
         for task in view.tasks().values().filter(|task| task.state() >= TaskState::Assigned) {
             let reachable = Some(task.node_id.as_str()).filter(|node| !self.cut_off.contains(*node));
             let Some(host) = reachable.and_then(|node| self.machines.get(node)) else { continue };
-            match task.spec.single && !task.is_unfenced() {
+            match task.is_single() && !task.is_unfenced() {
                 true => self.single.insert(task.id.clone()),
                 false => self.single.remove(&task.id),
             };
@@ -506,7 +513,10 @@ impl World {
             if let Some(status) =
                 act(host, local_task, now).or(Some(acknowledged).filter(|acknowledged| *acknowledged != task.status))
             {
-                changed.extend(apply_report(task, &status.into(), now));
+                let report = crate::model::TaskReport::from(status);
+                #[cfg(test)]
+                let report = self.disks.iter().fold(report, |report, disks| disks.with_mounted_data(task, report));
+                changed.extend(apply_report(task, &report, now));
             }
         }
         for (_, host) in self.machines.iter().filter(|(node, _)| !self.cut_off.contains(*node)) {

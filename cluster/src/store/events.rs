@@ -189,9 +189,8 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
         node_name: String::new(),
         image: task.spec.container.image.clone(),
         state: task.state().into(),
-        container: task.status.container.clone(),
+        container: task.status.container.clone().map(|it| crate::api::ContainerStatus { data: None, ..it }),
         err: task.status.err.clone(),
-        volume_warning: task.volume_warning.clone(),
     }
 }
 

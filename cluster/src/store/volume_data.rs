@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::View;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
 use crate::data_guard;
-use crate::model::{Node, Service, Task};
+use crate::model::{DataLabel, Mount, Node, Service, Task};
 
 impl View {
     pub(crate) fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
@@ -40,7 +40,9 @@ impl View {
         let accept_hint = || data_guard::accept_command(name, hostname);
         match self.probed_problem(copy) {
             _ if self.node(&copy.node_id).is_none() => Some(format!(
-                "volume {name} was on the removed node {hostname}: use `skep volume restore`, or {} to start empty",
+                "{} was on the removed node {hostname}: {}, or run {} to start empty",
+                data_guard::subject(name),
+                data_guard::restore_advice(name, None),
                 accept_hint()
             )),
             DataProblem::Outdated if self.is_superseded(copy) => Some(format!(
@@ -55,7 +57,13 @@ impl View {
     /// Whether a service needs exactly this copy's data. If so, no task of any service may start on a substitute volume, which starting the
     /// task would create.
     pub(crate) fn is_guarded(&self, copy: &VolumeCopy) -> bool {
-        self.slots_keeping(copy).any(|(service, _)| service.guards_data())
+        let node = self.node(&copy.node_id);
+        self.slots_keeping(copy).any(|(service, slot)| {
+            let mut specs = std::iter::once(&service.spec).chain(&service.previous_spec);
+            let current = specs.find(|spec| service.mounts_volume(&spec.task, slot, &copy.name, node));
+            current
+                .is_some_and(|spec| service.data_sources_with(spec, slot, node).iter().any(|it| it.name == copy.name))
+        })
     }
 
     pub(crate) fn data_expectation(&self, copy: &VolumeCopy, requires_existing_data: bool) -> DataExpectation {
@@ -75,13 +83,47 @@ impl View {
         DataExpectation { identity, rule: mismatch_rule.into(), is_superseded: data_record.is_superseded }
     }
 
+    /// The names of a task's volumes and directories that are not disposable.
+    pub(crate) fn needed_names(&self, task: &Task, node: Option<&Node>) -> Vec<String> {
+        let (Some(service), mut names) = (self.services().get(&task.service_id), task.volume_names(node)) else {
+            return Vec::new();
+        };
+        for (mount, source) in task.spec.recorded_mounts() {
+            if service.data_label(Some(mount)) == Some(DataLabel::Disposable) {
+                names.retain(|name| task.volume_name(&source, node).as_deref() != Some(name));
+            }
+        }
+        names
+    }
+
+    /// Finds a writable mount of a task of `earlier` to whose files `later` would write too, although neither means to share them.
+    pub(crate) fn find_contested_mount<'a>(
+        &'a self,
+        earlier: &'a Service,
+        later: &Service,
+    ) -> Option<(&'a Task, &'a Mount)> {
+        earlier.written_mounts(&earlier.spec.task).find(|mount| later.find_rival_mount(mount).is_some())?;
+        let is_allowed = later.spec.task.constraint_filter();
+        self.tasks_of_service(&earlier.id).filter(|task| task.has_started()).find_map(|task| {
+            let is_within_reach = |mount: &Mount| match task.mounted_data() {
+                Some(data) if data.shared.contains(&mount.target) => true,
+                Some(data) if !data.local.contains(&mount.target) => false,
+                _ => self.node_of(task).is_some_and(&is_allowed),
+            };
+            let mut mounts =
+                earlier.written_mounts(&task.spec).filter(|it| earlier.data_label(Some(it)) != Some(DataLabel::Shared));
+            Some((task.as_ref(), mounts.find(|it| is_within_reach(it) && later.find_rival_mount(it).is_some())?))
+        })
+    }
+
     /// Returns, by volume name, the data identity that each of the task's volumes should have on `node`, and the rule for handling a
     /// mismatch.
     pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
-        let service_guards_data = || self.services().get(&task.service_id).is_some_and(|service| service.guards_data());
+        let needed_names = self.needed_names(task, Some(node));
         let expectation_for = |name: String| {
             let copy = self.volume_copy(&name, &node.id)?;
-            Some((name, self.data_expectation(copy, service_guards_data() || self.is_guarded(copy))))
+            let expectation = self.data_expectation(copy, needed_names.contains(&name) || self.is_guarded(copy));
+            Some((name, expectation))
         };
         task.volume_names(Some(node)).into_iter().filter_map(expectation_for).collect()
     }
@@ -95,24 +137,9 @@ impl View {
         })
     }
 
-    /// Returns the warning to show when a task starts with this copy of a volume although it is outdated or has lost its earlier data.
-    /// Returns `None` if no warning is needed.
-    pub(crate) fn changed_data_warning(&self, copy: &VolumeCopy) -> Option<String> {
-        let data = self.volume_data(copy)?;
-        let state = match self.probed_problem(copy) {
-            DataProblem::None if !data.needs_warning => return None,
-            DataProblem::Outdated => "is an outdated copy",
-            _ => "no longer has its earlier data",
-        };
-        let VolumeCopy { name, hostname, .. } = copy;
-        Some(format!(
-            "started although volume {name} on {hostname} {state}; use `skep volume restore` if there is a backup"
-        ))
-    }
-
-    /// For the volumes that a task would mount on `node`, returns the copies that its slot last used, on any node.
+    /// For the volumes that a task would need on `node`, returns the copies that its slot last used, on any node.
     pub(crate) fn copies_of_slot(&self, task: &Task, node: Option<&Node>) -> Vec<&VolumeCopy> {
-        let (names, slot) = (task.volume_names(node), task.slot_name());
+        let (names, slot) = (self.needed_names(task, node), task.slot_name());
         names.iter().flat_map(|name| self.copies_of_volume(name)).filter(|copy| copy.slots.contains(&slot)).collect()
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Table, View};
 use crate::api::{BackupTarget, VolumeCopy, VolumeOperation};
-use crate::model::{Node, Service, Task};
+use crate::model::{Node, Service, Task, is_directory};
 
 /// A service and one of its slots.
 pub(crate) type ServiceSlot<'a> = (&'a Service, u64);
@@ -37,6 +37,10 @@ impl View {
         if self.nodes().values().any(|other| other.id != id && other.hostname() == name) { id } else { name }
     }
 
+    pub(crate) fn has_no_default_volume_affinity(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.spec.no_default_volume_affinity)
+    }
+
     pub(crate) fn backup_targets(&self) -> &[BackupTarget] {
         self.cluster().map_or(&[], |cluster| &cluster.backup_targets)
     }
@@ -48,7 +52,10 @@ impl View {
     /// The copies of a volume on all nodes.
     pub(crate) fn copies_of_volume<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VolumeCopy> + use<'a> {
         // Volume copy IDs are `NAME@NODE`, and `A` follows `@` in ASCII, so this range covers all copies of the volume.
-        self.volume_copies.range(format!("{name}@")..format!("{name}A")).map(|(_, copy)| copy.as_ref())
+        let copies = self.volume_copies.range(format!("{name}@")..format!("{name}A")).map(|(_, copy)| copy.as_ref());
+        // A directory's name may have an `@` itself.
+        let name_length = name.len();
+        copies.filter(move |copy: &&VolumeCopy| copy.name.len() == name_length)
     }
 
     /// The tasks on a node, ended ones too, that mount any of these volumes.
@@ -105,13 +112,13 @@ impl View {
             .collect()
     }
 
-    /// Returns the names of the task's volumes on `node`. Omits a volume if this replica's copy of it exists only on another node, which
+    /// Returns the names of the task's volumes on `node`. Omits a bind mount that is no recorded directory, and a volume if this replica's copy of it exists only on another node, which
     /// can happen after a service rollback.
     fn volumes_on_node(&self, task: &Task, node: &str) -> Vec<String> {
         let (mut names, slot) = (task.volume_names(self.node(node)), task.slot_name());
         let slot_has_copy =
             |name: &str| task.slot != 0 && self.copies_of_volume(name).any(|slot_copy| slot_copy.slots.contains(&slot));
-        names.retain(|name| self.volume_copy(name, node).is_some() || !slot_has_copy(name));
+        names.retain(|name| self.volume_copy(name, node).is_some() || !is_directory(name) && !slot_has_copy(name));
         names
     }
 

@@ -6,7 +6,7 @@ use super::data;
 use super::role::was_restored;
 use crate::api::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
 use crate::inventory::Inventory;
-use crate::model::{Node, NodeState, Service, Task, TaskSlot};
+use crate::model::{Node, NodeState, Service, Task, TaskSlot, is_directory};
 use crate::store::{View, create, remove, update};
 
 /// Pending changes to the store's volume copy objects, collected so that each object is written once.
@@ -158,6 +158,19 @@ fn forget_renumbered_slots(view: &View, service: &Service, slot_number: u64, vol
     }
 }
 
+/// Whether a task's source is a copy on its node. A bind mount is one only once the node has said that it is a local directory.
+fn is_on_own_disk(service: &Service, task: &Task, node: &Node, name: &str) -> bool {
+    let mount =
+        task.spec.recorded_mounts().find(|(_, source)| task.volume_name(source, Some(node)).as_deref() == Some(name));
+    match (mount, task.mounted_data()) {
+        (Some((mount, _)), Some(data)) if is_directory(name) => {
+            data.local.contains(&mount.target) && service.written_mounts(&task.spec).any(|it| it == mount)
+        }
+        (Some((mount, _)), Some(data)) => !data.shared.contains(&mount.target) || !service.spec.backups.is_empty(),
+        _ => !is_directory(name),
+    }
+}
+
 /// Records, for each started task of `service`, which volumes it uses on its node. Stopped tasks are ignored, because after a volume move
 /// the last stopped task is on a node that no longer has the volume.
 fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_>) {
@@ -175,6 +188,13 @@ fn record_started_tasks(view: &View, service: &Service, edits: &mut CopyEdits<'_
         let Some(node) = view.node_of(task).filter(is_credible) else { continue };
         let slot = task.slot_name();
         for name in task.volume_names(Some(node)) {
+            if !is_on_own_disk(service, task, node, &name) {
+                // The node may say so only after the task has started.
+                view.volume_copy(&name, &node.id)
+                    .into_iter()
+                    .for_each(|copy| edits.existing(copy).slots.retain(|it| *it != slot));
+                continue;
+            }
             if !view.volume_copy(&name, &node.id).is_some_and(|volume_copy| volume_copy.slots.contains(&slot)) {
                 let volume_copy = edits.on_node(&name, node);
                 forget_renumbered_slots(view, service, task.slot, volume_copy);

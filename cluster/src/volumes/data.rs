@@ -1,5 +1,5 @@
-//! Maintains the `VolumeData` records, which store the data ID and generation of each volume on each node. It also adds warnings to tasks,
-//! or reschedules them, when their volume's data has changed.
+//! Maintains the `VolumeData` records, which store the data ID and generation of each volume on each node. It also reschedules tasks
+//! when their volume's data has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use crate::data_guard;
 use crate::model::{Node, Task};
 use crate::orchestrator::replace_task;
 use crate::reconciler::IdSource;
-use crate::store::{View, remove_record, update};
+use crate::store::{View, remove_record};
 
 /// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing.
 pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {
@@ -75,12 +75,13 @@ pub(super) fn remove_orphaned_records(view: &View) -> impl Iterator<Item = Store
     orphaned_records.map(|(id, _)| remove_record::<VolumeData>(id))
 }
 
-/// Returns atomic groups of store actions that mark unused volumes as released, add warnings to tasks whose volume data changed, and
+/// Returns atomic groups of store actions that mark unused volumes as released, and
 /// reschedule tasks that wait for data. The `VolumeCopy` records must have been reconciled first.
 pub(super) fn reconcile_data(view: &View, now_ns: i64, id_generator: IdSource<'_>) -> Vec<Vec<StoreAction>> {
     let tracked_copies = || view.volume_copies().values();
     let update_release = |copy: &VolumeCopy| {
-        let is_unused = view.slots_keeping(copy).next().is_none();
+        // A loss stays one until an operator accepts it, whatever happens to the service.
+        let is_unused = view.slots_keeping(copy).next().is_none() && !view.is_known_loss(copy);
         // A service that is created again while the node is down waits for this data, also after the node's removal.
         let is_awaited =
             view.node(&copy.node_id).is_some_and(Node::is_down) && view.probed_problem(copy) == DataProblem::None;
@@ -88,27 +89,11 @@ pub(super) fn reconcile_data(view: &View, now_ns: i64, id_generator: IdSource<'_
     };
     let mut action_groups = Vec::from_iter(tracked_copies().filter_map(|copy| Some(vec![update_release(copy)?])));
     if action_groups.is_empty() {
-        action_groups.extend(tracked_copies().find_map(|copy| warn_started_task(view, copy)));
-    }
-    if action_groups.is_empty() {
         let nodes: BTreeSet<&str> = tracked_copies().map(|copy| copy.node_id.as_str()).collect();
         let tasks = nodes.into_iter().flat_map(|node| view.tasks_of_node(node));
         action_groups.extend(tasks.filter_map(|task| reschedule_waiting_task(view, task, now_ns, id_generator)));
     }
     action_groups
-}
-
-/// Sets `volume_warning` on a task that started before the leader detected that its volume's contents had been replaced. Each call updates
-/// at most one task.
-fn warn_started_task(view: &View, copy: &VolumeCopy) -> Option<Vec<StoreAction>> {
-    view.volume_data(copy).filter(|data| data.needs_warning)?;
-    let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
-    tasks.retain(|task| task.is_desired_to_run() && task.has_started());
-    let action = match tasks.iter().find(|task| task.volume_warning.is_empty()) {
-        Some(task) => update(Task { volume_warning: view.changed_data_warning(copy)?, ..Task::clone(task) }),
-        None => edit_record(view, &copy.id, |data| data.needs_warning = tasks.is_empty())?,
-    };
-    Some(vec![action])
 }
 
 /// Replaces an assigned task that is waiting for volume data, if the expected data has changed or the volume on its node is unusable. A new

@@ -1,57 +1,83 @@
-//! `--volume-on-drain move`: starts the moves of slots whose node is drained, one for each service at a time.
+//! The slots that are pinned to a drained node. Their tasks keep running, unless they have no files or their volumes are to be moved.
 
 use skep_common::duration::SECOND_NS;
 
-use super::requests::plan_move;
-use crate::api::{VolumeOperation, VolumeOperationKind, VolumePhase};
-use crate::model::{Node, NodeAvailability, Service, Task, TaskReason};
+use super::requests::{find_missing_directory, plan_move};
+use crate::api::{DrainMode, VolumeOperation, VolumeOperationKind, VolumePhase};
+use crate::data_guard::subject;
+use crate::inventory::Displaced;
+use crate::inventory::Inventory;
+use crate::model::{Node, Service, Task, TaskReason, is_directory};
+use crate::orchestrator::replace_task;
 use crate::reconciler::{Decision, IdSource};
 use crate::scheduler::nodes_for_slots;
 use crate::store::{View, create, update};
 
 const RETRY_DELAY_NS: i64 = 60 * SECOND_NS;
 
-/// Starts at most one move, because services may share volumes. Running tasks that cannot move yet are updated with the reason.
-pub(super) fn move_off_drained_nodes(
+/// Starts at most one move or replacement, because services may share volumes. Running tasks that stay are updated with the reason.
+pub(super) fn vacate_drained_nodes(
     view: &View,
-    services: &[&Service],
+    inventory: &Inventory,
+    displaced: &[Displaced<'_>],
     now_ns: i64,
     ids: IdSource<'_>,
     decision: &mut Decision,
 ) {
-    for service in services.iter().filter(|service| service.spec.move_volumes_on_drain) {
-        for task in view.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()) {
-            let pinned_node = service.node_holding_slot_volumes(task.slot).and_then(|node| view.node(node));
-            let Some(pinned_node) =
-                pinned_node.filter(|node| node.spec.availability == NodeAvailability::Drain && !node.is_down())
-            else {
-                continue;
-            };
-            match plan_drain_move(view, service, task.slot, pinned_node, now_ns, decision) {
+    for slot in displaced.iter().filter(|it| it.node.is_drained()) {
+        let Displaced { service, task, node, .. } = *slot;
+        let moves = service.spec.move_volumes_on_drain || node.spec.drain_mode == DrainMode::MoveVolumes;
+        if !moves && (!task.is_on_its_node() || node.spec.drain_mode == DrainMode::Stop) {
+            continue;
+        }
+        let (Some(is_empty), names) = (slot.is_empty(view, inventory), slot.names(view)) else { continue };
+        let (reason, text) = if moves && names.iter().any(|name| !is_directory(name)) {
+            match plan_drain_move(view, inventory, slot, now_ns, decision) {
                 Ok(operation) => return decision.push_action(create(VolumeOperation { id: ids(), ..operation })),
-                Err((reason, blocking_message)) => {
-                    let stay_reason = format!("stays on its drained node: {blocking_message}");
-                    if task.is_running_as_desired() && task.node_id == pinned_node.id && task.waits_out != stay_reason {
-                        decision.push_action(update(Task::clone(task).with_waits_out(reason, &stay_reason)));
-                    }
-                }
+                Err(obstacle) => obstacle,
             }
+        } else if !is_empty {
+            let subjects =
+                names.iter().filter(|name| view.volume_copy(name, &node.id).is_none_or(|it| view.is_guarded(it)));
+            let subjects = subjects.map(|name| subject(name)).reduce(|all, next| format!("{all}, {next}"));
+            (
+                TaskReason::DrainBlocked,
+                format!("its files are there, in {}", subjects.as_deref().unwrap_or("a volume on a disk of its own")),
+            )
+        } else if let Err(reason) = nodes_for_slots(view, &view.volume_users(&names, &node.id), |_| true, now_ns) {
+            (TaskReason::DrainBlocked, format!("no other node can run {reason}"))
+        } else if task.is_on_its_node() && may_interrupt(view, service, task) {
+            return decision.changes.push(replace_task(view, service, task, now_ns, ids));
+        } else {
+            continue;
+        };
+        let text = format!("stays on its drained node: {text}");
+        if task.is_on_its_node() && task.waits_out != text {
+            decision.push_action(update(task.clone().with_waits_out(reason, &text)));
         }
     }
+}
+
+/// Whether all other replicas run, and the service allows one to be missing.
+fn may_interrupt(view: &View, service: &Service, task: &Task) -> bool {
+    let mut others = view.tasks_of_service(&service.id).filter(|it| it.is_desired_to_run() && it.id != task.id);
+    others.all(|it| it.is_running_as_desired())
+        && service.spec.update.and_then(|config| config.max_unavailable) != Some(0)
 }
 
 /// Plans the move of a slot's volumes off a drained node, or says why no move starts now.
 fn plan_drain_move(
     view: &View,
-    service: &Service,
-    slot: u64,
-    source_node: &Node,
+    inventory: &Inventory,
+    slot: &Displaced<'_>,
     now_ns: i64,
     decision: &mut Decision,
 ) -> Result<VolumeOperation, (TaskReason, String)> {
+    let (service, source_node) = (slot.service, slot.node);
     let waiting_reason = |text: String| (TaskReason::VolumeOperation, text);
     let blocked_reason = |text: String| (TaskReason::DrainBlocked, text);
-    let names = view.connected_volumes(&service.sample_task(slot).volume_names(Some(source_node)), &source_node.id);
+    let mut names = slot.names(view);
+    names.retain(|name| !is_directory(name));
     let move_operations = || view.operations().filter(|operation| operation.kind() == VolumeOperationKind::Move);
     let slot_moves = || {
         move_operations()
@@ -81,6 +107,12 @@ fn plan_drain_move(
     let can_receive_volumes = |node: &Node| names.iter().all(|name| view.volume_copy(name, &node.id).is_none());
     let mut nodes = nodes_for_slots(view, &view.volume_users(&names, &source_node.id), can_receive_volumes, now_ns)
         .map_err(|reason| blocked_reason(format!("no node without a volume of the same name can run {reason}")))?;
+    let obstacles =
+        Vec::from_iter(nodes.iter().map(|node| find_missing_directory(view, inventory, &names, &source_node.id, node)));
+    if let Some(Some(obstacle)) = obstacles.first().filter(|_| obstacles.iter().all(Option::is_some)) {
+        return Err(blocked_reason(obstacle.clone()));
+    }
+    nodes = nodes.into_iter().zip(obstacles).filter(|(_, obstacle)| obstacle.is_none()).map(|(node, _)| node).collect();
     // Prefer nodes on which this move has not failed, and then those with the fewest incoming moves.
     nodes.sort_by_cached_key(|node| {
         let targets_node = |operation: &&VolumeOperation| *node == operation.destination.as_str();

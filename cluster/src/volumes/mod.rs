@@ -8,6 +8,7 @@ mod copies;
 pub(crate) mod data;
 mod drain;
 pub(crate) mod driver;
+mod empty;
 pub(crate) mod existing;
 pub(crate) mod followers;
 mod health;
@@ -76,7 +77,7 @@ impl VolumeReconciler {
                 .services()
                 .get(&id)
                 .filter(|stored_service| !stored_service.pending_delete && !stored_service.spec.mode.is_job());
-            if service.is_some_and(|service| service.spec.task.data_mounts().next().is_some()) {
+            if service.is_some_and(|service| service.has_volumes()) {
                 self.dirty.insert(id.clone());
                 self.stateful.insert(id);
                 self.is_schedule_current = false;
@@ -117,7 +118,8 @@ impl Reconciler for VolumeReconciler {
         let lookup_services = |ids: &BTreeSet<ServiceId>| -> Vec<&Service> {
             ids.iter().filter_map(|id| view.services().get(id)).map(AsRef::as_ref).collect()
         };
-        decision.changes = copies::reconcile_copies(view, &self.inventory.get(), &lookup_services(&self.dirty));
+        let inventory = self.inventory.get();
+        decision.changes = copies::reconcile_copies(view, &inventory, &lookup_services(&self.dirty));
         if !decision.changes.is_empty() {
             return decision;
         }
@@ -141,7 +143,11 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        drain::move_off_drained_nodes(view, &stateful_services, now_ns, ids, &mut decision);
+        let displaced = crate::inventory::displaced_slots(view);
+        match empty::release_empty_slot(view, &inventory, &displaced) {
+            Some(actions) => decision.changes.push(actions),
+            None => drain::vacate_drained_nodes(view, &inventory, &displaced, now_ns, ids, &mut decision),
+        }
         history::remove_old_operations(&operation_history, now_ns, &mut decision);
         decision
     }
@@ -156,9 +162,7 @@ fn is_waiting_run(operation: &VolumeOperation) -> bool {
 pub(crate) fn with_current_copies(view: &View) -> View {
     let services = view.services().values().map(AsRef::as_ref);
     let stateful_services: Vec<&Service> = services
-        .filter(|service: &&Service| {
-            !service.pending_delete && !service.spec.mode.is_job() && service.spec.task.data_mounts().next().is_some()
-        })
+        .filter(|service: &&Service| !service.pending_delete && !service.spec.mode.is_job() && service.has_volumes())
         .collect();
     let mut updated_view = view.clone();
     updated_view

@@ -18,7 +18,7 @@ use crate::api::{
 };
 use crate::data_guard;
 use crate::inventory::{Inventory, SharedInventory};
-use crate::model::{Node, NodeState, Task, TaskId};
+use crate::model::{Node, NodeState, Task, TaskId, is_directory};
 use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
 
 /// The interval between rounds in which the leader checks volumes on their nodes. A volume is checked in every round while it has a
@@ -138,7 +138,8 @@ impl ProbePlanner {
         // After a node rejoins or the swarm is restored, the operator may recreate or import a missing volume. Accept such a volume unless
         // it is an outdated copy.
         let may_be_created = copy.is_unconfirmed && problem == DataProblem::Missing;
-        if may_be_created || expected_data.rule() == DataRule::Adopt && !has_started_tasks {
+        if may_be_created && !is_directory(&copy.name) || expected_data.rule() == DataRule::Adopt && !has_started_tasks
+        {
             expected_data.set_rule(DataRule::RefuseOutdated);
         }
         let protection = view.prune_protection(copy).unwrap_or_default();
@@ -248,7 +249,9 @@ pub(crate) fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFindi
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
     let is_claimed_by_replica = view.slots_keeping(copy).next().is_some();
     let is_volume_needed = is_claimed_by_replica || !tasks.is_empty() || copy.is_unconfirmed && !copy.slots.is_empty();
-    if finding.problem() == DataProblem::Missing && !is_volume_needed && !view.is_known_loss(copy) {
+    // Nothing else would ever remove the record of a directory that is gone or empty.
+    let is_gone = finding.problem() == DataProblem::Missing || is_directory(&copy.name) && finding.identity.is_none();
+    if is_gone && !is_volume_needed && !view.is_known_loss(copy) {
         // A user has removed the volume, so delete its record. The no-op `update` makes the transaction fail if the record was modified
         // concurrently, because `remove` does not check the version.
         return vec![update(copy.clone()), remove(ObjectKind::VolumeCopy, &copy.id)];
@@ -258,16 +261,9 @@ pub(crate) fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFindi
         return Vec::from_iter(edit_record(view, &copy.id, |data| data.problem = finding.problem));
     }
     let record_update = edit_record(view, &copy.id, |data| {
-        let identities = data.identity.as_ref().zip(finding.identity.as_ref());
-        let has_different_data = identities.is_some_and(|(stored_identity, probed_identity)| {
-            stored_identity.id != probed_identity.id && !data_guard::replaces(probed_identity, stored_identity)
-        });
-        // Docker's way to start afresh: remove the service and its volume, and create the service again.
-        let is_service_recreated = data.is_released && is_claimed_by_replica && !view.is_guarded(copy);
         *data = VolumeData {
             identity: finding.identity.clone(),
             is_released: data.is_released && !(is_claimed_by_replica && tasks.iter().any(|task| task.has_started())),
-            needs_warning: data.needs_warning || has_different_data && !is_service_recreated,
             ..VolumeData::default()
         };
     });

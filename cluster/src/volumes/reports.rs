@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::driver::Driver;
-use crate::api::ReportVolumesRequest;
 use crate::inventory::Volumes;
 use crate::inventory::collector::{Collector, ROUND, Request};
 
@@ -47,8 +46,7 @@ pub(super) async fn run(driver: &Driver) {
 
 async fn send(driver: &Driver, request: Request) -> (Request, Option<Volumes>) {
     let ask = async {
-        let message = ReportVolumesRequest { kept: request.kept.clone() };
-        let report = driver.transport.report_volumes(&request.node_id, message).await;
+        let report = driver.transport.report_volumes(&request.node_id, request.message.clone()).await;
         report
             .inspect_err(|error| tracing::debug!(node = %request.node_id, %error, "a node does not report its volumes"))
             .ok()

@@ -10,7 +10,8 @@ use super::sets::{for_set, merged_policies, source_copies, unit_of_copy};
 use crate::api::OperationPurpose::{Backup, Move, Restore};
 use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
 use crate::error::Error;
-use crate::model::{Node, NodeAvailability};
+use crate::inventory::Inventory;
+use crate::model::{Node, NodeAvailability, is_directory};
 use crate::scheduler::nodes_for_slots;
 use crate::store::View;
 
@@ -136,7 +137,11 @@ pub(super) fn plan_move(
         )));
     }
     let operation = VolumeOperation {
-        volumes: view.connected_volumes(&[name.to_owned()], source_node),
+        volumes: view
+            .connected_volumes(&[name.to_owned()], source_node)
+            .into_iter()
+            .filter(|it| !is_directory(it))
+            .collect(),
         source: source_node.to_owned(),
         destination: destination_node.id.to_string(),
         replace,
@@ -146,6 +151,27 @@ pub(super) fn plan_move(
     check_operation(view, &operation)?;
     check_slots_fit(view, &operation, destination_node, now_ns)?;
     Ok(operation)
+}
+
+/// Why a move would leave a task without a directory's files. Only volumes are copied, so the destination must have those already.
+pub(crate) fn find_missing_directory(
+    view: &View,
+    inventory: &Inventory,
+    volumes: &[String],
+    source: &str,
+    destination: &str,
+) -> Option<String> {
+    let is_missing = |name: &String| {
+        is_directory(name)
+            && view.volume_copy(name, source).is_some_and(|copy| view.is_guarded(copy))
+            && inventory.volume(source, name).is_some()
+            && inventory.volume(destination, name).is_none()
+    };
+    let name = view.connected_volumes(volumes, source).into_iter().find(is_missing)?;
+    Some(format!(
+        "the task also has files in the directory {name}, which skep does not move: copy it to {} first",
+        view.node_name(destination)
+    ))
 }
 
 /// Checks that the replica slots on the source node can run on the destination node, with the same volumes.
@@ -277,7 +303,7 @@ pub(super) fn check_tasks_can_stop(view: &View, operation: &VolumeOperation) -> 
                     "the global service {name} uses volume {volumes}, and cannot move with it"
                 )));
             }
-            if slot != 0 && service.spec.no_volume_affinity {
+            if slot != 0 && service.ignores_data() {
                 return Err(Error::conflict(format!(
                     "service {name} has volume affinity turned off, so its task could restart without volume {volumes}: run \
                      `skep service update --volume-affinity {name}`"
@@ -296,7 +322,7 @@ fn check_no_second_writer(view: &View, operation: &VolumeOperation) -> Result<()
     }
     let writers_on = |node: &str| {
         let users = view.volume_users(&operation.volumes, node).into_iter();
-        let writing_slots = users.filter(|(service, _)| service.spec.task.has_writable_local_volumes());
+        let writing_slots = users.filter(|(service, _)| service.spec.task.data_mounts().any(|mount| !mount.read_only));
         writing_slots.map(|(service, slot)| (service.name(), slot)).collect_vec()
     };
     let (at_source, at_destination) = (writers_on(&operation.source), writers_on(&operation.destination));

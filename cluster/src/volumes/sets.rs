@@ -9,7 +9,7 @@ use itertools::Itertools;
 
 use super::labels::excluded_volumes;
 use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDetails, VolumeCopy, VolumeOperation};
-use crate::model::Service;
+use crate::model::{Service, is_directory};
 use crate::store::{ServiceSlot, View};
 
 /// Whether a mount source of the replica slot, which may be a template, expands to this volume copy's name.
@@ -40,13 +40,8 @@ fn is_standalone(view: &View, copy: &VolumeCopy) -> bool {
         excluded_volumes(&service_slot.0.spec)
             .any(|excluded_source| names_copy(view, *service_slot, excluded_source, copy))
     };
-    let writes_volume = |service_slot: &ServiceSlot<'_>| {
-        service_slot
-            .0
-            .spec
-            .task
-            .data_mounts()
-            .any(|mount| !mount.read_only && names_copy(view, *service_slot, &mount.source, copy))
+    let writes_volume = |(service, slot): &ServiceSlot<'_>| {
+        service.sample_task(*slot).writable_volume_names(view.node(&copy.node_id)).contains(&copy.name)
     };
     mounting_slots.iter().any(excludes_volume)
         || !mounting_slots.iter().any(writes_volume)
@@ -61,7 +56,9 @@ pub(super) fn unit_of_copy<'a>(view: &'a View, copy: &'a VolumeCopy) -> Vec<&'a 
         let mounting_replicas = view.recorded_users(visited_copy).into_iter();
         let names = mounting_replicas
             .flat_map(|(service, slot)| service.sample_task(slot).volume_names(view.node(&copy.node_id)));
-        for other_copy in names.filter_map(|name| view.volume_copy(&name, &copy.node_id)) {
+        for other_copy in
+            names.filter(|name| !is_directory(name)).filter_map(|name| view.volume_copy(&name, &copy.node_id))
+        {
             if !consistency_group.contains_key(&other_copy.name) && !is_standalone(view, other_copy) {
                 consistency_group.insert(&other_copy.name, other_copy);
                 copies_to_visit.push(other_copy);

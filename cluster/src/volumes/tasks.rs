@@ -1,39 +1,18 @@
-//! What an operation does to services and tasks: pins them, stops them, and switches them to the destination.
+//! What an operation does to services and tasks: stops them, and switches them to the destination.
 
 use std::collections::BTreeMap;
 
-use super::copies::CopyEdits;
+use super::copies::{CopyEdits, set_volume_nodes};
 use super::data;
 use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
-use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, Service, ServiceId, SlotState, Task, TaskState};
+use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, SlotState, Task, TaskState};
 use crate::orchestrator::{replace_task, shutdown_task_action};
 use crate::reconciler::IdSource;
-use crate::store::{ServiceSlot, View, remove, update};
+use crate::store::{View, remove, update};
 
 /// The tasks that mount the operation's volumes on its nodes.
 pub(super) fn affected_tasks<'a>(view: &'a View, operation: &VolumeOperation) -> Vec<&'a Task> {
     operation.nodes().flat_map(|node| view.tasks_using_volumes(&operation.volumes, node)).collect()
-}
-
-/// Gives the slots volume affinity to these nodes.
-fn pin_slots<'a>(slots: impl Iterator<Item = (ServiceSlot<'a>, &'a str)>) -> Vec<StoreAction> {
-    let mut services: BTreeMap<&ServiceId, (&Service, Service)> = BTreeMap::new();
-    for ((stored_service, slot), node) in
-        slots.filter(|((service, slot), _)| *slot != 0 && !service.spec.no_volume_affinity)
-    {
-        let (_, service) =
-            services.entry(&stored_service.id).or_insert_with(|| (stored_service, stored_service.clone()));
-        if !service.has_volume_affinity() {
-            service.volume_nodes.clear();
-        }
-        service.pinned_by_operation = true;
-        service.volume_nodes.insert(slot, node.to_owned());
-    }
-    services
-        .into_values()
-        .filter(|(stored_service, service)| *stored_service != service)
-        .map(|(_, service)| update(service))
-        .collect()
 }
 
 /// Returns the next groups of store actions for stopping the tasks that use the volumes of `operation`. The result is empty once all those
@@ -44,13 +23,6 @@ pub(super) fn stop_tasks(
     now_ns: i64,
     ids: IdSource<'_>,
 ) -> Vec<Vec<StoreAction>> {
-    // Pin the slots first, or a replacement task could start on any other node.
-    let nodes = operation.nodes().filter(|node| view.node(node).is_some());
-    let slots_on_node = |node| view.volume_users(&operation.volumes, node).into_iter().map(move |user| (user, node));
-    let affinity_actions = pin_slots(nodes.flat_map(slots_on_node));
-    if !affinity_actions.is_empty() {
-        return vec![affinity_actions];
-    }
     let mut action_groups = BTreeMap::new();
     for task in affected_tasks(view, operation) {
         let Some(service) = view.services().get(&task.service_id).filter(|service| !service.pending_delete) else {
@@ -75,7 +47,10 @@ pub(super) fn stop_tasks(
 pub(super) fn switch_to_destination(view: &View, operation: &VolumeOperation, destination: &Node) -> Vec<StoreAction> {
     let volume_names = view.connected_volumes(&operation.volumes, &operation.source);
     let mounting_slots = view.volume_users(&volume_names, &operation.source);
-    let mut actions = pin_slots(mounting_slots.iter().map(|service_slot| (*service_slot, destination.id.as_str())));
+    let mut actions = set_volume_nodes(
+        mounting_slots.iter().copied().filter(|(service, _)| service.has_volume_affinity()),
+        &destination.id,
+    );
     for (service, slot) in mounting_slots.iter().filter(|(_, slot)| *slot != 0) {
         // Clear the preferred node of the replica's unassigned tasks. The write also increments each task's version, so a concurrent
         // scheduler decision to place it on the volume's old node fails to commit.

@@ -166,6 +166,15 @@ fn natural_sort_keys(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
     })
 }
 
+/// What follows a replica's name in the names of its image's volumes.
+pub const IMAGE_VOLUME_INFIX: &str = ".VOLUME";
+
+/// The name of the volume that a replica has for a `VOLUME` of its image, such as `db.1.VOLUME-var-lib-mysql`.
+pub fn image_volume_name(replica: &str, target: &str) -> String {
+    let path: String = target.chars().take(150).map(|it| if it.is_ascii_alphanumeric() { it } else { '-' }).collect();
+    format!("{replica}{IMAGE_VOLUME_INFIX}{path}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

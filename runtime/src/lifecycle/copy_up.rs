@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
@@ -120,47 +120,53 @@ fn copy_image_files_into_volume(
     volume_path: &Path,
     open_destination: impl FnOnce() -> io::Result<Option<fs::File>> + Send,
 ) -> Result<()> {
+    with_image_directory(image, container_path, work_dir, |source| match open_destination()? {
+        Some(directory) => copy_tree::copy_directory_tree(source, directory.as_fd()),
+        None => Ok(()),
+    })
+    .map_err(Error::file_error("fill volume", volume_path))
+}
+
+/// Passes the image's directory at `container_path` to `read`, if there is one. The image is temporarily mounted below `work_dir`.
+pub(super) fn with_image_directory(
+    image: &Image,
+    container_path: &str,
+    work_dir: &Path,
+    read: impl FnOnce(BorrowedFd<'_>) -> io::Result<()> + Send,
+) -> io::Result<()> {
     let (layers_base, layer_names) = image.overlay_lowers();
     if layer_names.is_empty() {
         return Ok(());
     }
     let layers = Layers { base: layers_base, names: layer_names };
-    let fill_error = Error::file_error("fill volume", volume_path);
     let mount_point = work_dir.join(".image");
-    let mount_and_copy = || -> io::Result<()> {
+    let mount_and_read = || -> io::Result<()> {
         unshare_mounts()?;
         let image_mount = layers.mount_read_only(&mount_point)?;
         let root = Root::open(image_mount.path())?;
-        copy_image_directory(&root, container_path, open_destination)
-            .map_err(|error| with_path_context(error, container_path))
+        read_image_directory(&root, container_path, read).map_err(|error| with_path_context(error, container_path))
     };
-    let copy_result = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, mount_and_copy)?;
+    let result = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, mount_and_read)?;
         thread.join().unwrap_or_else(|_| Err(io::Error::other("the copying thread ended early")))
     });
     fs::remove_dir(&mount_point).ok();
-    copy_result.map_err(fill_error)
+    result
 }
 
 fn with_path_context(error: io::Error, path: &str) -> io::Error {
     io::Error::new(error.kind(), format!("{path}: {error}"))
 }
 
-fn copy_image_directory(
+fn read_image_directory(
     root: &Root,
     container_path: &str,
-    open_destination: impl FnOnce() -> io::Result<Option<fs::File>>,
+    read: impl FnOnce(BorrowedFd<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
     let path_fd = match root.resolve_path(container_path, Links::Follow, Missing::Fail) {
         Ok(path_fd) => path_fd,
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => return Ok(()),
         Err(error) => return Err(error),
     };
-    if file_type_of(&fstat(&path_fd)?) != SFlag::S_IFDIR {
-        return Ok(());
-    }
-    match open_destination()? {
-        Some(directory) => copy_tree::copy_directory_tree(path_fd.as_fd(), directory.as_fd()),
-        None => Ok(()),
-    }
+    if file_type_of(&fstat(&path_fd)?) == SFlag::S_IFDIR { read(path_fd.as_fd()) } else { Ok(()) }
 }

@@ -122,6 +122,7 @@ impl Runtime {
     fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, will_start: bool) -> Result<()> {
         let mut mount_points = self.requested_mounts(&record.config)?;
         add_image_volumes(&image.config, &mut mount_points)?;
+        self.mount_owned_volumes(&record, image, &mut mount_points)?;
         // Take leases that keep the container's mounted images from being deleted. They are needed until the container's configuration is
         // stored, which then marks those images as in use.
         let _image_leases = mount_points

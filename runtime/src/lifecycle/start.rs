@@ -231,6 +231,7 @@ impl Runtime {
         let labels = self.selinux_labels(record)?;
         self.start_api_socket_if_mounted(record, labels.as_ref())?;
         self.mount_volumes(record)?;
+        self.refresh_owned_volumes(record)?;
         let linked = self.linked_containers(record)?;
         self.check_shared_id_ranges_match(record)?;
         self.check_overlays(record)?;

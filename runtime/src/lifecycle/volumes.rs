@@ -11,7 +11,9 @@
 //! after a kill finds what is left.
 
 pub(crate) mod freeze;
+pub(crate) mod owned;
 pub(crate) mod priority;
+mod shipped;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -41,6 +41,12 @@ pub struct ContainerConfig {
     pub user: Option<String>,
     /// Host name; `None` for the short id.
     pub hostname: Option<String>,
+    /// The replica or Compose service whose volumes the container mounts in place of new anonymous ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_owner: Option<String>,
+    /// Whether the container gets new anonymous volumes although its owner has some.
+    #[serde(skip)]
+    pub renews_volumes: bool,
     /// NIS domain name.
     pub domainname: Option<String>,
     /// Run an init that forwards signals to the program and reaps orphans. Only applies if the container has its own

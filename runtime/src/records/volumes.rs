@@ -160,6 +160,23 @@ impl Volumes {
         self.emit_create_event(name)
     }
 
+    /// Adds labels to a volume.
+    pub(crate) fn add_labels(&self, name: &str, labels: &BTreeMap<String, String>) -> Result<()> {
+        let (_lock, directory) = (self.lock()?, self.directory().join(name));
+        let record: Option<VolumeRecord> = files::load_json(&directory.join("volume.json"))?;
+        let mut record = record.ok_or_else(|| Error::NoSuchVolume(name.to_owned()))?;
+        record.labels.extend(labels.clone());
+        store_record(&directory, &record)
+    }
+
+    /// Gives an anonymous volume a name that is free. A running container keeps its mount.
+    pub(crate) fn rename_anonymous(&self, generated_name: &str, name: &str) -> Result<()> {
+        let (_lock, directory) = (self.lock()?, self.directory().join(generated_name));
+        fs::rename(&directory, self.directory().join(name)).map_err(Error::file_error("rename", &directory))?;
+        sync_directory(&self.directory())?;
+        self.emit_create_event(name).map(drop)
+    }
+
     /// All volumes, by name.
     ///
     /// # Errors
@@ -392,7 +409,7 @@ impl Volumes {
             labels: record.labels,
             options: record.options,
             mountpoint: directory.join("_data"),
-            anonymous: record.anonymous,
+            anonymous: record.anonymous && names::is_id(name),
         }))
     }
 

@@ -132,7 +132,6 @@ impl Story<'_> {
             Ok(listed.stdout.matches("Ready").count() == 3)
         })?;
         skep(one, &["node", "ls"])?;
-        skep(one, &["swarm", "update", "--default-volume-affinity"])?;
         Ok(())
     }
 

@@ -145,7 +145,7 @@ fn dashboard_socket_accepts_changes_with_allow_changes() {
     serving.stop();
 }
 
-/// Two nodes. A backup of the service `db` has failed, and its task has gone to node2 without its data.
+/// Two nodes. A backup of the service `db` has failed, and its task has gone to node2, because its volume was empty.
 fn with_volume_problems() -> Lab {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
@@ -172,11 +172,9 @@ fn dashboard_serves_volumes_and_their_problems() {
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let url = |path: &str| address.replace("?token=", &format!("{path}?token="));
     wait_for_body(node, &address, "status", "backup-failed");
-    for expected in ["<u>broken", "\"volumeWarning\":"] {
-        let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
-        feed.until(expected);
-        feed.stop();
-    }
+    let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
+    feed.until("<u>broken");
+    feed.stop();
     let (status, body) = curl_request(node, &[&url("volumes")]);
     assert_eq!(status, "200", "{body}");
     let response: Value = serde_json::from_str(&body).unwrap();
@@ -185,7 +183,7 @@ fn dashboard_serves_volumes_and_their_problems() {
     assert_eq!(response["Warnings"], json!([]));
     let rollback = ["-H", "Content-Type: application/json", "-d", "{\"step\":\"roll_back\"}", &url("services/db/step")];
     let (status, body) = curl_request(node, &rollback);
-    assert!(status == "200" && body.contains("left behind"), "{status} {body}");
+    assert_eq!(status, "200", "{body}");
     serving.stop();
 }
 

@@ -17,13 +17,6 @@ fn write_file(lab: &Lab, name: &str, text: &str) -> String {
     path.display().to_string()
 }
 
-/// How many warnings about the volume of `slot` a successful command printed.
-#[track_caller]
-fn warnings(finished: Finished, slot: &str) -> usize {
-    assert_eq!(finished.code, 0, "{finished}");
-    finished.stderr.lines().filter(|line| line.contains("left behind") && line.contains(slot)).count()
-}
-
 const DATABASE: &str = "services:
   db:
     image: busybox
@@ -36,7 +29,7 @@ volumes:
 ";
 
 #[test]
-fn stack_deploy_applies_x_skep_options_and_warns_about_volumes_without_affinity() {
+fn stack_deploy_applies_x_skep_options_and_resets_removed_ones() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let manager = lab.node(1);
@@ -44,31 +37,22 @@ fn stack_deploy_applies_x_skep_options_and_warns_about_volumes_without_affinity(
         manager.skep(&["stack", verb, "-c", &write_file(&lab, "app.yaml", &DATABASE.replace("KEYS", keys)), "app"])
     };
     stack("deploy", "singel: true").fails_saying(1, &["app.yaml:7", "did you mean 'single'?"]);
-    assert_eq!(warnings(stack("plan", ""), "app_db.1"), 1);
-    assert_eq!(warnings(stack("deploy", ""), "app_db.1"), 1);
+    stack("deploy", "").ok();
     swarm::wait_running(manager, "app_db", 1);
 
     let keys =
         "volume_affinity: true, volume_on_drain: move, stop_drain: 1s, restart_max_delay: 5m, max_unavailable: 2";
     assert!(stack("plan", keys).ok().contains("+ VolumeOnDrain: move"));
-    assert_eq!(warnings(stack("deploy", keys), "app_db.1"), 0);
+    stack("deploy", keys).ok();
     assert!(stack("plan", keys).ok().contains("Nothing changes"));
     skep(manager, "service update -d --endpoint-balance source app_db").ok();
     let before = skep(manager, "service inspect --pretty app_db").ok();
-    assert_eq!(warnings(stack("deploy", ""), "app_db.1"), 1);
+    stack("deploy", "").ok();
     let after = skep(manager, "service inspect --pretty app_db").ok();
     for setting in ["Volume Affinity", "Volume On Drain", "Stop drain", "Max delay", "Max unavailable", "skep.stack"] {
         assert!(before.contains(setting) && !after.contains(setting), "{setting}: {before}\n{after}");
     }
     assert!(after.contains("Balance:\tsource"), "{after}");
-
-    let create =
-        |name: &str| skep(manager, &format!("service create -d --name {name} --mount src={name},dst=/data nginx"));
-    assert_eq!(warnings(create("first"), "first.1"), 1);
-    skep(manager, "swarm update --default-volume-affinity").ok();
-    assert_eq!(warnings(create("second"), "second.1"), 0);
-    assert_eq!(warnings(stack("plan", ""), "app_db.1"), 0);
-    assert_eq!(warnings(skep(manager, "service update -d --volume-affinity=false second"), "second.1"), 1);
 }
 
 const SECRET: &str = "ünique-value-that-no-file-has";

@@ -27,6 +27,7 @@ mod copy;
 mod daily_work;
 mod dashboard;
 mod data_root;
+mod data_rules;
 mod deploy_guide;
 mod deploys;
 mod disk_pressure;

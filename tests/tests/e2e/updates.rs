@@ -255,7 +255,7 @@ fn with_services(services: &[&str]) -> Lab {
 
 #[test]
 fn service_update_does_not_wait_for_skipped_task_on_paused_node() {
-    let lab = with_services(&["db --replicas 2 --volume-affinity --mount src=data,dst=/data nginx"]);
+    let lab = with_services(&["db --replicas 2 --label skep.data=shared --mount src=data,dst=/data nginx"]);
     let one = lab.node(1);
     one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
     one.skep(&["service", "update", "--force", "db"]).ok();

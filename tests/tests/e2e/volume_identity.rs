@@ -13,15 +13,12 @@ use crate::volume_moves::{LIMIT, skep, wait_output};
 /// Each task appends a line to `starts`.
 const COUNT_STARTS: &str = "echo >>/data/starts; exec sleep 1000";
 
-/// Creates the service `db` with affinity, and returns the warnings.
-fn create(node: &Node, options: &str, script: &str) -> String {
-    let line = format!(
-        "service create -d --init --name db --volume-affinity --mount src=data,dst=/data {options} busybox sh -c"
-    );
+/// Creates the service `db`.
+fn create(node: &Node, options: &str, script: &str) {
+    let line = format!("service create -d --init --name db --mount src=data,dst=/data {options} busybox sh -c");
     let created = node.skep(&Vec::from_iter(line.split_whitespace().chain([script])));
     assert_eq!(created.code, 0, "{created}");
     swarm::wait_running(node, "db", 1);
-    created.stderr
 }
 
 #[track_caller]
@@ -102,8 +99,9 @@ fn task_waits_if_its_volume_is_missing_outdated_or_emptied() {
     skep(node, "volume accept-loss data --from node1").ok();
     wait_starts(node, 1);
 
+    scale_to_zero(node);
+    skep(node, "volume rm -f data").fails_saying(1, &["volume is in use", "service db mounts it"]);
     skep(node, "service rm db").ok();
-    wait_no_containers(node);
     skep(node, "volume rm data").ok();
     create(node, "", COUNT_STARTS);
     wait_starts(node, 1);
@@ -134,20 +132,6 @@ fn task_waits_if_its_volume_was_emptied_after_its_shim_was_killed() {
 }
 
 #[test]
-fn start_first_update_stops_the_old_task_first_if_it_writes_to_a_volume() {
-    let lab = Lab::new(1).unwrap();
-    let node = lab.node(1);
-    swarm::init(node);
-    let script = "mkdir /data/lock || exit 1; trap 'rmdir /data/lock; exit' TERM; sleep 1000 & wait";
-    let warnings = create(node, "--update-order start-first --update-monitor 500ms", script);
-    skep(node, "service update --env-add A=1 db").ok();
-    assert!(warnings.contains("old tasks are stopped first"), "{warnings}");
-    scale_to_zero(node);
-    skep(node, "service scale -d db=1").ok();
-    assert_eq!(swarm::wait_running(node, "db", 1)[0].error, "");
-}
-
-#[test]
 fn prune_keeps_volumes_of_stopped_service_and_its_previous_spec() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
@@ -163,7 +147,7 @@ fn prune_keeps_volumes_of_stopped_service_and_its_previous_spec() {
         assert!(pruned.stderr.contains("volume data was kept: it has the data of db.1"), "{pruned}");
     };
     assert_keeps("volume prune -af");
-    skep(node, "service update -d --mount-add src=next,dst=/data db").ok();
+    skep(node, "service update -d --mount-rm /data db").ok();
     assert_keeps("volume prune -af --all-nodes");
     node.stop_agent();
     assert_keeps("volume prune -af");
@@ -178,12 +162,13 @@ fn prune_keeps_volume_left_behind_by_task() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
-    let options = "--constraint node.hostname==node1 --mount src=data,dst=/data";
+    let options = "--volume-affinity=false --constraint node.hostname==node1 --mount src=data,dst=/data";
     skep(node, &format!("service create -d --init --name db {options} busybox sleep 1000")).ok();
     swarm::wait_running(node, "db", 1);
     wait_probed(node);
     skep(node, "service update -d --constraint-rm node.hostname==node1 --constraint-add node.hostname==node2 db").ok();
-    wait_output(node, "service ps --no-trunc db", "data left behind on node1");
+    wait_output(node, "service ps --filter desired-state=running db", "node2");
+    swarm::wait_running(node, "db", 1);
     wait_probed(lab.node(2));
     scale_to_zero(node);
     for command in ["volume prune -af", "volume prune -af --all-nodes"] {
@@ -202,11 +187,12 @@ fn volume_prune_keeps_the_volumes_of_a_job_that_moved_to_another_node() {
     let lab = Lab::new(2).unwrap();
     let node = lab.node(1);
     swarm::form(&lab, 1);
-    let options = "--mode replicated-job --constraint node.hostname==node1 --mount src=data,dst=/data";
+    let options =
+        "--mode replicated-job --volume-affinity=false --constraint node.hostname==node1 --mount src=data,dst=/data";
     let templated = "--mount src={{.Service.Name}}-{{.Task.Slot}},dst=/slot";
     skep(node, &format!("service create --name job {options} {templated} busybox touch /data/file")).ok();
     skep(node, "service update --constraint-rm node.hostname==node1 --constraint-add node.hostname==node2 job").ok();
-    wait_output(node, "service ps --no-trunc job", "data left behind on node1");
+    assert!(names(lab.node(2)).contains(&"data".to_owned()));
     skep(node, "container prune -f").ok();
     for command in ["volume prune -af", "volume prune -af --all-nodes"] {
         let pruned = skep(node, command);

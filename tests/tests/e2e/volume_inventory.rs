@@ -1,4 +1,4 @@
-//! What is on the nodes' disks decides where tasks run, what they are warned of, and what a prune keeps.
+//! What is on the nodes' disks decides where tasks run, and what a prune keeps.
 
 use std::fs;
 
@@ -10,11 +10,11 @@ use crate::recovery::SmallDisk;
 use crate::volume_backups::Repository;
 use crate::volume_moves::{LIMIT, assert_warns, skep, wait_output};
 
-/// A service that mounts the volume `data` under affinity.
+/// A service that mounts the volume `data` .
 const SERVICE: &str = "{image: busybox, command: sleep 1000, stop_signal: SIGKILL, volumes: ['data:/data'], \
-                       x-skep: {volume_affinity: true}, deploy: {update_config: {monitor: 500ms}}}";
+                       deploy: {update_config: {monitor: 500ms}}}";
 
-fn deploy(manager: &Node, flags: &str, stack: &str, text: &str) -> Finished {
+pub(crate) fn deploy(manager: &Node, flags: &str, stack: &str, text: &str) -> Finished {
     let file = manager.home.join("stack.yaml");
     fs::write(&file, text).unwrap();
     skep(manager, &format!("stack deploy {flags} -c {} {stack}", file.display()))
@@ -34,7 +34,7 @@ fn import(node: &Node, volume: &str, content: &str) {
     skep(node, "volume rm source").ok();
 }
 
-fn wait_no_problems(manager: &Node) {
+pub(crate) fn wait_no_problems(manager: &Node) {
     wait_output(manager, "status", "No problems.");
 }
 
@@ -127,31 +127,6 @@ fn prune_keeps_the_volume_of_a_failed_release_until_one_succeeds() {
 }
 
 #[test]
-fn prune_keeps_the_volume_of_a_renamed_stack_but_not_that_of_a_preview() {
-    let lab = Lab::new(1).unwrap();
-    let node = lab.node(1);
-    swarm::init(node);
-    for (stack, stays) in [("shop", false), ("store", true), ("preview", false)] {
-        deploy(node, "--detach=false", stack, &stack_with(&["db"])).ok();
-        write(node, &format!("{stack}_data"), stack);
-        if !stays {
-            skep(node, &format!("stack rm --detach=false {stack}")).ok();
-        }
-    }
-    skep(node, "service update --force store_db").ok();
-    wait_output(node, "volume prune -af", "preview_data");
-    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept: it may have the data from before"]);
-
-    skep(node, "stack rm --detach=false store").ok();
-    let broken = stack_with(&["db"]).replace("sleep 1000", "'false'");
-    let failed = deploy(node, "--atomic --timeout 3s", "market", &broken);
-    failed.fails_saying(1, &["store_data on node1 has data, as do shop_data", "`name: NAME`"]);
-    assert_warns(&skep(node, "volume prune -af"), &["volume shop_data was kept", "volume store_data was kept"]);
-    skep(node, "stack rm --detach=false market").ok();
-    wait_output(node, "volume prune -af", "shop_data");
-}
-
-#[test]
 fn copy_that_a_restore_has_replaced_is_brought_back_by_the_printed_commands() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
@@ -179,12 +154,12 @@ fn copy_that_a_restore_has_replaced_is_brought_back_by_the_printed_commands() {
 }
 
 #[test]
-fn services_with_separate_copies_of_a_volume_are_joined_by_the_printed_command() {
+fn services_with_separate_copies_of_a_volume_are_joined_by_a_move() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let (one, two) = (lab.node(1), lab.node(2));
     for (service, node) in [("web", one), ("worker", two)] {
-        let options = "--init --volume-affinity --update-monitor 500ms --mount src=data,dst=/data";
+        let options = "--init --label skep.data=separate --update-monitor 500ms --mount src=data,dst=/data";
         let constraint = format!("node.hostname=={}", node.name);
         skep(one, &format!("service create --name {service} {options} --constraint {constraint} busybox sleep 1000"))
             .ok();
@@ -192,32 +167,10 @@ fn services_with_separate_copies_of_a_volume_are_joined_by_the_printed_command()
     }
     skep(one, "service update --constraint-rm node.hostname==node1 web").ok();
     let remedy = "volume move data --from node1 --to node2 --replace";
-    wait_output(one, "status", remedy);
     skep(one, remedy).ok();
     assert!(["web", "worker"].iter().all(|service| swarm::wait_running(one, service, 1)[0].node == "node2"));
     assert_eq!(read(two, "data"), "web");
     assert_eq!(read(two, &find(two, "data.replaced-")), "worker");
-}
-
-#[test]
-fn anonymous_volume_of_a_task_with_affinity_is_a_warning_and_a_problem() {
-    let lab = Lab::new(1).unwrap();
-    let node = lab.node(1);
-    swarm::init(node);
-    skep(node, "create --name base --network none busybox true").ok();
-    node.skep(&["commit", "--change", "VOLUME /data/pg", "base", "database"]).ok();
-    let stack = stack_with(&["db"]).replace("busybox", "database");
-    let warning = ["/data/pg in shop_db is an anonymous volume", "mount a named volume at /data/pg"];
-    assert_warns(&deploy(node, "--atomic --resolve-image never", "shop", &stack), &warning);
-    wait_output(node, "status", warning[0]);
-
-    let deployed = deploy(node, "--atomic --resolve-image never", "shop", &stack.replace(":/data'", ":/data/pg'"));
-    assert_eq!(deployed.code, 0, "{deployed}");
-    wait_no_problems(node);
-
-    assert_warns(&skep(node, "stack rollback shop"), &warning);
-    skep(node, "service rollback shop_db").ok();
-    assert_warns(&skep(node, "service rollback shop_db"), &warning);
 }
 
 #[test]
@@ -259,12 +212,12 @@ fn volume_that_fills_most_of_its_disk_is_restored_by_the_printed_steps() {
     let restore = "volume restore shop_data --target offsite";
     skep(node, restore).fails_saying(1, &["no room", "skep volume rm shop_data"]);
 
-    skep(node, "service scale shop_db=0").ok();
+    skep(node, "service rm shop_db").ok();
     wait_until(LIMIT, "the volume to be unused", || {
         skep(node, "volume rm shop_data").success().map_err(|it| it.to_string())
     });
-    skep(node, restore).ok();
-    skep(node, "service scale shop_db=1").ok();
+    skep(node, &format!("{restore} --node node1")).ok();
+    deploy(node, "--atomic", "shop", &stack_with(&["db"])).ok();
     assert_eq!(read(node, "shop_data"), "saved");
     assert_eq!(swarm::wait_running(node, "shop_db", 1)[0].error, "");
 }
@@ -274,7 +227,7 @@ fn pinned_single_task_survives_a_partition_and_stops_when_its_node_learns_of_its
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let (one, two) = (lab.node(1), lab.node(2));
-    for (name, flags) in [("pinned", "--volume-affinity --mount src=data,dst=/data"), ("free", "")] {
+    for (name, flags) in [("pinned", "--mount src=data,dst=/data"), ("free", "")] {
         let options = format!("--init --single --constraint node.role==worker --update-monitor 500ms {flags}");
         skep(one, &format!("service create --name {name} {options} busybox sleep 1000")).ok();
     }
@@ -307,7 +260,7 @@ mod extended {
     use super::*;
 
     #[test]
-    fn postgres_is_reported_in_an_image_volume_and_stays_with_its_data_when_shared_and_scaled() {
+    fn postgres_stays_with_its_data_in_a_named_volume_and_in_a_volume_of_its_image() {
         let lab = Lab::new(3).unwrap().patient();
         lab.nodes.iter().for_each(|node| format_root(node, "ext4").unwrap());
         let database = Database::postgres(&lab).unwrap();
@@ -317,19 +270,17 @@ mod extended {
             let name = swarm::wait_running(one, service, 1).remove(0).node;
             lab.nodes.iter().find(|node| node.name == name).unwrap()
         };
-        let stack = format!(
-            "{}    x-skep: {{volume_affinity: true}}\n  reader: {SERVICE}\nvolumes: {{data: {{}}}}\n",
-            database.stack_services()
-        );
+        let stack = format!("{}  reader: {SERVICE}\nvolumes: {{data: {{}}}}\n", database.stack_services());
         deploy(one, "--atomic", "shop", &stack).ok();
         let home = home_of("shop_db");
         database.assert_intact_on(home);
         assert_eq!(home_of("shop_reader").name, home.name);
 
-        skep(one, &format!("node update --availability drain {}", home.name)).ok();
+        skep(one, &format!("node update --availability drain {}", home.name))
+            .fails_saying(1, &["shop_db.1", "--move-volumes"]);
+        database.assert_intact_on(home);
+        skep(one, &format!("node update --availability drain --stop-tasks {}", home.name)).ok();
         wait_output(one, "service ps --no-trunc shop_db", "its volumes are on");
-        skep(one, "service scale -d shop_db=2").ok();
-        skep(one, "service scale -d shop_db=1").ok();
         skep(one, &format!("node update --availability active {}", home.name)).ok();
         assert_eq!(home_of("shop_db").name, home.name);
         skep(one, "stack rm --detach=false shop").ok();
@@ -338,9 +289,23 @@ mod extended {
         one.skep(&["commit", "--change", "VOLUME /data", "base", "with-volume"]).ok();
         let stack =
             stack.replace("image: postgres", "image: with-volume").replacen("data:/data", "data:/var/lib/pg", 1);
-        let warning = "/data in blog_db is an anonymous volume";
-        assert_warns(&deploy(one, "--atomic", "blog", &stack), &[warning]);
-        wait_output(one, "status", warning);
+        deploy(one, "--atomic", "blog", &stack).ok();
+        let cluster_id = || {
+            let home = home_of("blog_db");
+            skep(
+                home,
+                &format!(
+                    "exec {} sh -c cat${{IFS}}/data/*/global/pg_control|head${{IFS}}-c8|md5sum",
+                    swarm::container_of(home, "blog_db")
+                ),
+            )
+            .ok()
+        };
+        wait_output(one, "volume ls --all-nodes", "blog_db.1.VOLUME-data");
+        let before = cluster_id();
+        skep(one, "service update --force blog_db").ok();
+        assert_eq!(cluster_id(), before);
+        wait_no_problems(one);
     }
 
     #[test]

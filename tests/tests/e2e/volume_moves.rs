@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use skep_tests::database::Database;
 use skep_tests::program::{self, tool};
@@ -226,7 +226,7 @@ fn volume_move_does_not_put_two_replicas_on_same_volume() {
     let one = lab.node(1);
     skep(
         one,
-        "service create -d --init --name db --replicas 2 --volume-affinity --mount src=data,dst=/d busybox sleep 999",
+        "service create -d --init --name db --replicas 2 --label skep.data=separate --mount src=data,dst=/d busybox sleep 999",
     )
     .ok();
     swarm::wait_running(one, "db", 2);
@@ -239,89 +239,32 @@ fn volume_move_does_not_put_two_replicas_on_same_volume() {
 }
 
 #[test]
-fn volume_left_behind_by_drain_is_reported_and_can_be_fetched() {
-    let (lab, database) = sqlite_swarm();
-    let (one, two) = (lab.node(1), lab.node(2));
-    assert_warns(
-        &database.create_service(one, one, &[MONITOR, "--single"]),
-        &["db.1", "left behind", "--volume-affinity"],
-    );
-    let until = (UNIX_EPOCH.elapsed().unwrap() + skep_tests::slow(LIMIT)).as_secs();
-    let mut events = program::Followed::start(&mut one.command(&[
-        "events",
-        "--swarm",
-        "--since=10m",
-        "--until",
-        &until.to_string(),
-    ]))
-    .unwrap();
-    events.until("service create");
-    let committed = database.last_commit();
-    assert_warns(&skep(one, "node update --availability drain node1"), &["db.1", "left behind", "volume move data"]);
-    assert_eq!(database.resumed_from(two), 0);
-    let remedy = "volume move data --from node1 --to node2 --replace";
-    wait_output(one, "service ps --no-trunc db", remedy);
-    events.until("data left behind on node1");
-    events.stop();
-
-    skep(one, "volume move data --from node1 --to node2").fails_saying(1, &["has files", "--replace"]);
-    let left = database.commits_in(one, "data");
-    assert!(left >= committed);
-    assert_warns(&skep(one, remedy), &["data.replaced-"]);
-    assert_eq!(database.resumed_from(two), left);
-    assert!(database.commits_in(two, &volumes::find(two, "data.replaced-")) > 0);
-    assert_eq!(swarm::wait_running(one, "db", 1)[0].error, "");
-    assert_warns(&skep(one, "node rm --force node2"), &["db.1", "left behind", "volume restore"]);
-}
-
-#[test]
-fn service_rollback_warns_when_leaving_volume_behind() {
-    let lab = Lab::new(2).unwrap();
-    swarm::form(&lab, 1);
-    let one = lab.node(1);
-    skep(one, "node update --availability pause node2").ok();
-    for name in ["cli", "api"] {
-        let constraint = "node.hostname==node2";
-        skep(
-            one,
-            &format!("service create -d --name {name} --constraint {constraint} --mount src={name},dst=/data nginx"),
-        )
-        .ok();
-        skep(one, &format!("service update -d --constraint-rm {constraint} {name}")).ok();
-        swarm::wait_running(one, name, 1);
-        wait_output(one, "volume ls --all-nodes", &format!("{name}.1"));
-    }
-    skep(one, "node update --availability active node2").ok();
-    assert_warns(&skep(one, "service rollback -d cli"), &["cli.1", "left behind", "volume move cli"]);
-    let api = skep_tests::api::Api::serve(one, "rollback").unwrap();
-    let output = api.docker(&["service", "rollback", "-d", "api"]);
-    assert!(output.code == 0 && output.stderr.contains("volume move api"), "{output}");
-}
-
-#[test]
-fn default_volume_affinity_returns_redeployed_stack_to_its_data() {
+fn plain_stack_keeps_its_database_through_a_drain_a_new_deploy_and_the_retirement_of_its_node() {
     let (lab, database) = sqlite_swarm();
     let (one, two) = (lab.node(1), lab.node(2));
     let file = one.home.join("stack.yaml");
     fs::write(&file, database.stack_services() + "volumes:\n  data:\n").unwrap();
-    let stack = |verb: &str| skep(one, &format!("stack {verb} -c {} shop", file.display()));
+    let deploy = || skep(one, &format!("stack deploy -d -c {} shop", file.display())).ok();
     skep(one, "node update --availability pause node1").ok();
-    for verb in ["plan", "deploy -d"] {
-        assert_warns(&stack(verb), &["shop_db.1", "left behind", "volume_affinity"]);
-    }
+    deploy();
     database.assert_intact_on(two);
-    skep(one, "swarm update --default-volume-affinity").ok();
     skep(one, "node update --availability active node1").ok();
-    assert_warns(&skep(one, "node update --availability drain node2"), &["shop_db.1", "waits"]);
-    wait_output(one, "service ps --no-trunc shop_db", "its volumes are on node2");
+    let ways_on = ["shop_db.1", "volume shop_data", "--move-volumes", "--stop-tasks"];
+    skep(one, "node update --availability drain node2").fails_saying(1, &ways_on);
+    skep(two, "swarm leave").fails_saying(1, &["shop_db.1 (volume shop_data)", "--move-volumes"]);
+    database.assert_intact_on(two);
 
     skep(one, "stack rm --detach=false shop").ok();
-    let deployed = stack("deploy -d");
-    assert!(deployed.code == 0 && !deployed.to_string().contains("left behind"), "{deployed}");
+    deploy();
     wait_output(one, "service ps --no-trunc shop_db", "its volumes are on node2");
     skep(one, "node update --availability active node2").ok();
     database.assert_intact_on(two);
     wait_names(one, &[]);
+
+    skep(one, "node update --availability drain --move-volumes node2").ok();
+    database.assert_intact_on(one);
+    wait_names(two, &[]);
+    skep(two, "swarm leave").ok();
 }
 
 #[test]
@@ -380,7 +323,7 @@ mod extended {
         let [mut home, mut other] = [1, 2].map(|number| lab.node(usize::from(managers) + number));
         // Layers from a peer would use the port that is stalled.
         skep(other, "pull -q postgres").ok();
-        database.create_service(manager, home, &["--single", "--volume-affinity"]);
+        database.create_service(manager, home, &["--single"]);
         let sample = Sample::create(&path(home, "data")).unwrap();
         for phase in ["copying", "stopping", "finalizing", "verifying"] {
             let leader = swarm::wait_leader(&lab);

@@ -5,6 +5,7 @@ use futures::lock::Mutex;
 use skep_common::files::FileLock;
 use skep_compose::{Project, restarts_with};
 
+use super::anonymous_volumes::owner_name;
 use super::fingerprint::Fingerprint;
 use super::graph::{Order, visit_services};
 use super::inline_files::{InlineFile, collect_inline_secret_files};
@@ -134,6 +135,8 @@ impl<'a> Replacement<'a> {
     async fn define(&self, key: &str, number: u64, references: &ContainersByService) -> Result<Definition> {
         let mut request =
             request::to_create_container(self.project, key, ContainerInstance::Number(number), references)?;
+        request.volume_owner = Some(owner_name(&self.project.name, key, number));
+        request.renews_volumes = self.options.volumes == AnonymousVolumes::Renew;
         let files = collect_inline_secret_files(self.project, key)?;
         let fingerprint = self.engine.container_fingerprint(self.project, key, &request, &files).await?;
         request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
@@ -161,17 +164,14 @@ impl<'a> Replacement<'a> {
         let name = request.name.clone().unwrap_or_default();
         let retired = prepared.lock().await.retired.clone();
         let retired_ids: Vec<String> = retired.iter().map(|member| member.container.id.clone()).collect();
-        let inherits_from =
-            replaces.filter(|_| self.options.volumes == AnonymousVolumes::Inherit).map(|old| old.container.id.clone());
-        let engine = self.engine.clone();
-        let (mut request, transfers) = run_blocking(move || {
-            let transfers = engine.defer_held_addresses(&retired_ids, &mut request)?;
-            match inherits_from {
-                Some(old_id) => Ok((engine.with_inherited_volumes(&old_id, request)?, transfers)),
-                None => Ok((request, transfers)),
-            }
-        })
-        .await?;
+        if let Some(old) = replaces {
+            // Docker Compose or an earlier release may have created it.
+            self.engine.keep_anonymous_volumes(&old.container.id, old.volume_owner()).await?;
+        }
+        let (engine, owner) = (self.engine.clone(), request.volume_owner.clone());
+        let (transfers, mut request) =
+            run_blocking(move || engine.defer_held_addresses(&retired_ids, &mut request).map(|it| (it, request)))
+                .await?;
         let needs_rename = match self.find_name_holder(&name).await? {
             // Any other holder makes the creation fail, which has to happen now.
             Some(id) => retired.iter().any(|member| member.container.id == id),
@@ -191,7 +191,8 @@ impl<'a> Replacement<'a> {
         let mut new = NewContainer { container: container.clone(), needs_rename, replaces, transfers, lock: None };
         let result = lock.map(|lock| new.lock = lock);
         prepared.created.push(new);
-        result.map(|()| container)
+        result?;
+        self.engine.keep_anonymous_volumes(&container.id, owner).await.map(|()| container)
     }
 
     /// The ID of the container that has exactly this name.

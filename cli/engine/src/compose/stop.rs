@@ -159,7 +159,7 @@ impl Engine {
         finish_all(kill_futures.collect()).await
     }
 
-    /// Removes a project's container. As in Docker Compose, the anonymous volumes that it has inherited always stay.
+    /// Removes a project's container. Its anonymous volumes go to the service's next container, unless `options` removes them.
     ///
     /// # Errors
     /// As [`Engine::remove_container`], except that a missing container is not an error.
@@ -170,11 +170,28 @@ impl Engine {
         options: RemoveContainer,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        match self.remove_container(&member.container.id, options).await {
+        let (id, owner, removes_volumes) = (&member.container.id, member.volume_owner(), options.volumes);
+        // A removal must work on a full disk, and a container that this release has created has left its volumes already.
+        if let Err(error) = self.keep_anonymous_volumes(id, owner.clone()).await
+            && error.kind() != ErrorKind::NotFound
+        {
+            report_progress(
+                progress,
+                "Warning",
+                &format!(
+                    "{}: the next container does not get its anonymous volumes: {}",
+                    member.name(),
+                    chain_of(&error)
+                ),
+                "",
+            );
+        }
+        match self.remove_container(id, options).await {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => report_progress(progress, "Container", member.name(), "Removed"),
         }
-        Ok(())
+        let Some(owner) = owner.filter(|_| removes_volumes) else { return Ok(()) };
+        self.remove_volumes(self.runtime()?.volumes().release_owned(|it| it == owner)?, progress).await
     }
 
     async fn remove_project_images(&self, images: &[String], on_progress: OnProgress<'_>) -> Result<()> {
@@ -194,14 +211,19 @@ impl Engine {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", scope.project.name));
         let engine = self.clone();
-        let volume_list = run_blocking(move || engine.list_volumes(&filters)).await?;
-        for volume in volume_list.volumes.iter().filter(|volume| scope.has_volume(&volume.name)) {
-            let (engine, name) = (self.clone(), volume.name.clone());
-            let result = run_blocking(move || engine.remove_volume(&name, true)).await;
-            match result {
+        let volumes = run_blocking(move || engine.list_volumes(&filters)).await?.volumes.into_iter();
+        let named = volumes.map(|volume| volume.name).filter(|name| scope.has_volume(name));
+        let names = named.chain(self.runtime()?.volumes().release_owned(|owner| scope.has_owner(owner))?).collect();
+        self.remove_volumes(names, on_progress).await
+    }
+
+    async fn remove_volumes(&self, names: Vec<String>, on_progress: OnProgress<'_>) -> Result<()> {
+        for name in names {
+            let (engine, volume) = (self.clone(), name.clone());
+            match run_blocking(move || engine.remove_volume(&volume, true)).await {
                 // A file system is mounted inside the volume, which the user has to resolve.
                 Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
-                result => report_resource_removal(result, "Volume", &volume.name, on_progress)?,
+                result => report_resource_removal(result, "Volume", &name, on_progress)?,
             }
         }
         Ok(())
@@ -232,6 +254,11 @@ impl Scope<'_> {
         definitions.clone().all(|(_, volume)| !volume.external)
             && (self.is_whole_label()
                 || definitions.any(|(key, _)| self.any_service(|it| service_mounts_volume(it, key))))
+    }
+
+    fn has_owner(&self, owner: &str) -> bool {
+        let [project, service, _] = Vec::from_iter(owner.split('/'))[..] else { return false };
+        project == self.project.name && (self.is_whole_label() || self.has_service(&service.to_owned()))
     }
 
     fn is_whole_label(&self) -> bool {

@@ -25,6 +25,10 @@ pub struct CreateContainer {
     pub binds_writable_below: bool,
     /// The container will be started right away, so it need not survive a power cut between creation and start.
     pub starts: bool,
+    /// The Compose service whose anonymous volumes the container takes over.
+    pub volume_owner: Option<String>,
+    /// The container gets new anonymous volumes although its owner has some.
+    pub renews_volumes: bool,
     /// The request body.
     pub body: CreateRequest,
 }
@@ -131,6 +135,8 @@ impl Engine {
 
 fn parse_container_request(request: &CreateContainer) -> Result<config::ParsedConfig> {
     let mut parsed_request = config::parse_create_request(request.name.as_deref(), &request.body)?;
+    (parsed_request.config.volume_owner, parsed_request.config.renews_volumes) =
+        (request.volume_owner.clone(), request.renews_volumes);
     if request.binds_writable_below {
         parsed_request.config.mounts.iter_mut().for_each(keep_submounts_writable);
     }

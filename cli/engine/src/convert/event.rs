@@ -128,7 +128,6 @@ fn task_change_to_events(
         ("node", &current_task.node_name),
         ("task", &event.id),
         ("error", &current_task.err),
-        ("volumeWarning", &current_task.volume_warning),
     ] {
         if !attribute_value.is_empty() {
             attributes.insert(key.to_owned(), attribute_value.to_owned());
@@ -237,7 +236,7 @@ mod tests {
         };
         let container = |exit_code: i32, oom_killed: bool, health: ContainerHealth| {
             let container_id = "c0".to_owned();
-            Some(ContainerStatus { container_id, exit_code, oom_killed, health: health.into(), pid: 0 })
+            Some(ContainerStatus { container_id, exit_code, oom_killed, health: health.into(), ..Default::default() })
         };
         let up = container(0, false, ContainerHealth::Unknown);
         let healthy = container(0, false, ContainerHealth::Healthy);

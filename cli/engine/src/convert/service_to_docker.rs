@@ -138,6 +138,7 @@ pub(crate) fn to_docker_spec(spec: Option<&ServiceSpec>) -> docker::ServiceSpec 
     };
     let endpoint = spec.endpoint.unwrap_or_default();
     let mut task_template = to_docker_task_spec(&spec.task.unwrap_or_default());
+    task_template.single = task_template.single.or(spec.no_single.then_some(false));
     if spec.schedule.is_some() {
         // For a cron job, an omitted restart policy would be parsed as `none` when a client sends the spec back.
         task_template.restart_policy.get_or_insert_with(default_restart_policy);
@@ -561,7 +562,6 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
             }),
             port_status: docker_task::PortStatus { ports: to_docker_ports(&port_status.ports).unless_empty() },
             next_start: model_task.crash_loop_until_ns().map(format_time),
-            volume_warning: task.volume_warning.clone().unless_empty(),
             waits_for: task.waits_for.clone().unless_empty().or_else(|| task.waits_out.clone().unless_empty()),
         },
         generic_resources: task.assigned_resources.as_ref().and_then(generic_resources::to_docker_generic_resources),

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use skep_cluster::model::DATA_LABEL;
+
 use super::inventory::{DockerSwarmInventory, is_down};
 use super::local::LocalSwarmInventory;
 use super::networks;
@@ -236,6 +238,11 @@ impl Planner<'_> {
                 homes.volumes.extend((!name.contains("{{")).then(|| name.clone()));
             }
         }
+        // The hosts show whether the replicas have had one copy or several.
+        if !homes.volumes.is_empty() && self.desired_replicas(service) > 1 {
+            let layout = if hosts.len() > 1 { "separate" } else { "shared" };
+            spec.labels.get_or_insert_default().entry(DATA_LABEL.to_owned()).or_insert_with(|| layout.to_owned());
+        }
         Ok(homes)
     }
 
@@ -353,6 +360,7 @@ impl Planner<'_> {
     fn definition(&self, service: &Service, networks: &[Network]) -> ServiceSpec {
         let mut spec = ServiceSpec { volume_affinity: None, ..self.portable_spec(service, networks) };
         spec.mode.replicated.iter_mut().for_each(|mode| mode.replicas = Some(0));
+        spec.labels.get_or_insert_default().remove(DATA_LABEL);
         if let Some(image) = spec.labels.get_or_insert_default().remove(SOURCE_LABEL) {
             spec.task_template.container_spec.get_or_insert_default().image = Some(image);
         }

@@ -1,10 +1,11 @@
-//! `node update --availability drain --wait`: follows a node's tasks until their replacements run.
+//! `node update --availability drain`: names the tasks that cannot leave a node, and follows the others until their replacements run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use skep_cluster::api::{
-    GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation, VolumeOperationKind,
+    DrainMode, GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation,
+    VolumeOperationKind,
 };
 use skep_cluster::model::{Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState};
 
@@ -16,6 +17,10 @@ use crate::reconnect::retry_request;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long all remaining work of a drain must be blocked before the wait fails.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a drain without `--wait` gives the leader to find out which tasks stay. It asks the node for their files.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(8);
+const WAYS_ON: &str = "Repeat the command with --move-volumes to move their volumes to other nodes, or with --stop-tasks to stop them \
+                       until the node is active again.";
 /// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -47,6 +52,10 @@ struct Remaining {
     /// Whether some of the outstanding work can finish without operator action.
     can_progress: bool,
     is_moving_volumes: bool,
+    /// Those of `lines` that are about a task that goes on running on the node.
+    staying: Vec<String>,
+    /// Whether the leader has yet to act on a service.
+    is_undecided: bool,
 }
 
 impl Swarm {
@@ -59,6 +68,25 @@ impl Swarm {
         let snapshot = self.read_drain_snapshot(&drain_watch.node_id).await?;
         drain_watch.assess(&snapshot);
         Ok(drain_watch)
+    }
+
+    /// Returns once every service has begun to leave the node, without waiting for the new tasks.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if a task cannot run elsewhere, and so goes on running on the node.
+    pub async fn check_drain(&self, mut watch: DrainWatch) -> Result<()> {
+        let started_at = Instant::now();
+        loop {
+            let Remaining { staying, is_undecided, .. } = self.poll_drain(&mut watch).await?;
+            if !is_undecided || started_at.elapsed() > VERDICT_TIMEOUT {
+                return if staying.is_empty() {
+                    Ok(())
+                } else {
+                    Err(stuck_error(ErrorKind::Conflict, "some tasks cannot move", &staying))
+                };
+            }
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
+        }
     }
 
     /// Waits until the node's tasks have stopped, their replacements run, and its volumes have moved. `report_progress` receives
@@ -104,8 +132,7 @@ impl Swarm {
             Ok(drain_result) => return drain_result,
             Err(_) => (ErrorKind::Timeout, "the drain did not finish within --timeout"),
         };
-        lines.insert(0, format!("{cause}; the node stays drained"));
-        Err(Error::new(error_kind, lines.join("\n  ")))
+        Err(stuck_error(error_kind, cause, &lines))
     }
 
     async fn poll_drain(&self, watch: &mut DrainWatch) -> Result<Remaining> {
@@ -137,6 +164,10 @@ impl Swarm {
     }
 }
 
+fn stuck_error(kind: ErrorKind, cause: &str, lines: &[String]) -> Error {
+    Error::new(kind, format!("{cause}; the node stays drained\n  {}\n{WAYS_ON}", lines.join("\n  ")))
+}
+
 impl DrainWatch {
     fn assess(&mut self, snapshot: &Snapshot) -> Remaining {
         let mut by_service: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
@@ -145,7 +176,7 @@ impl DrainWatch {
         for service in &snapshot.services {
             let mut tasks = by_service.get(service.id.as_str()).cloned().unwrap_or_default();
             tasks.sort_by_key(|task| task.created_at_version);
-            self.assess_service(service, &tasks, &mut remaining_work);
+            self.assess_service(service, &tasks, snapshot.node.spec.drain_mode, &mut remaining_work);
         }
         // Do not wait for tasks to stop on a node that is down, because it reports nothing and the swarm has given up on its tasks.
         for task in snapshot.tasks.iter().filter(|task| self.is_here(task) && !snapshot.node.is_down()) {
@@ -178,7 +209,7 @@ impl DrainWatch {
     }
 
     /// Adds to `remaining_work` the service's slots that were on the node and do not run elsewhere yet. `tasks` is sorted oldest first.
-    fn assess_service(&mut self, service: &Service, tasks: &[&Task], remaining_work: &mut Remaining) {
+    fn assess_service(&mut self, service: &Service, tasks: &[&Task], mode: DrainMode, remaining_work: &mut Remaining) {
         let Mode::Replicated(replicas) = service.spec.mode else { return };
         let mut tasks_by_slot: BTreeMap<u64, Vec<&Task>> = BTreeMap::new();
         tasks.iter().for_each(|task| tasks_by_slot.entry(task.slot).or_default().push(task));
@@ -200,9 +231,24 @@ impl DrainWatch {
         let has_vacancy = (tasks_by_slot.values().filter(|tasks| is_slot_filled(tasks)).count() as u64) < replicas;
         // One blocked slot blocks the others, because only a limited number of slots may be unavailable at once.
         let is_service_blocked = tasks_by_slot.values().any(|tasks| tasks.iter().any(|task| is_blocked(task, tasks)));
+        let mut is_undecided = !tracked_slots.is_empty();
         for slot in &tracked_slots {
             let tasks = tasks_by_slot.get(slot).map_or(&[][..], Vec::as_slice);
-            let reason = match tasks.iter().rfind(|task| task.is_desired_to_run()) {
+            let (newest, is_slot_blocked) =
+                (tasks.iter().rfind(|task| task.is_desired_to_run()), tasks.iter().any(|task| is_blocked(task, tasks)));
+            let runs_here =
+                tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run() && task.is_on_its_node());
+            let is_untouched = runs_here
+                && !is_slot_blocked
+                && newest.is_some_and(|it| self.is_here(it) && it.waits_out.is_empty() || it.node_id.is_empty());
+            is_undecided &= is_untouched;
+            remaining_work.is_undecided |=
+                is_untouched && service.volume_nodes.contains_key(slot) && !service.spec.move_volumes_on_drain;
+            let reason = match newest {
+                Some(task) if mode == DrainMode::Stop && !runs_here && is_slot_blocked && task.node_id.is_empty() => {
+                    continue;
+                }
+                None if mode == DrainMode::Stop => continue,
                 Some(task) if task.state() == TaskState::Running && !self.is_here(task) => {
                     if self.has_lasted(service, task) && slot_state(task, tasks).is_serving() {
                         continue;
@@ -216,9 +262,12 @@ impl DrainWatch {
                 }
                 None => "has no replacement; see its restart policy",
             };
-            remaining_work.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
+            let line = format!("{}.{slot}: {reason}", service.spec.annotations.name);
+            remaining_work.staying.extend((runs_here && is_slot_blocked).then(|| line.clone()));
+            remaining_work.lines.push(line);
             remaining_work.can_progress |= is_slot_filled(tasks) && !is_service_blocked;
         }
+        remaining_work.is_undecided |= is_undecided;
         self.slots.insert(service.id.to_string(), tracked_slots);
     }
 }
@@ -228,9 +277,8 @@ impl DrainWatch {
 fn is_blocked(task: &Task, slot_tasks: &[&Task]) -> bool {
     task.is_desired_to_run()
         && match task.state() {
-            TaskState::Running => {
-                matches!(task.waits_out_reason(), Some(TaskReason::DrainBlocked | TaskReason::NoAddress))
-            }
+            _ if matches!(task.waits_out_reason(), Some(TaskReason::DrainBlocked | TaskReason::NoAddress)) => true,
+            TaskState::Running => false,
             state if state < TaskState::Assigned && !task.status.err.is_empty() => {
                 !matches!(task.error_reason(), Some(TaskReason::VolumeOperation | TaskReason::PreviousTask))
             }

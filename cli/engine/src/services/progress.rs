@@ -528,7 +528,7 @@ fn task_progress(task_slot: &TaskSlot, task: &Task, nodes: &BTreeMap<NodeId, Nod
         node,
         state: is_active.then(|| task.state().word().to_owned()),
         step: task_state_to_step(task.state()),
-        error: [&task.status.err, &task.waits_for, &task.volume_warning]
+        error: [&task.status.err, &task.waits_for]
             .into_iter()
             .find(|text| !text.is_empty())
             .cloned()

@@ -53,7 +53,7 @@ fn reset_setting(spec: &mut ServiceSpec, key: &str) {
         "rollback_progress_deadline" => spec.rollback.iter_mut().for_each(|config| config.progress_deadline_ns = 0),
         "routes" => spec.routes.clear(),
         "secrets" => container.secrets.iter_mut().for_each(|it| (it.is_env, it.on_change) = (false, String::new())),
-        "single" => task.single = false,
+        "single" => (task.single, spec.no_single) = (false, false),
         "stop_drain" => task.stop_drain_ns = None,
         "update_canary" => spec.update.iter_mut().for_each(|config| config.canary = 0),
         "update_progress_deadline" => spec.update.iter_mut().for_each(|config| config.progress_deadline_ns = 0),

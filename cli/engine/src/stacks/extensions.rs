@@ -72,8 +72,7 @@ fn find_conflict(service: &Service, spec: &ServiceSpec) -> Option<(&'static str,
     let extensions = &service.extensions;
     let (is_replicated, is_job) = (spec.mode.replicated.is_some(), spec.mode.is_job());
     let has_volume = service.volumes.iter().any(|it| it.r#type == "volume" && it.source.is_some() && !it.read_only);
-    let (has_volume_affinity, moves_on_drain) =
-        (extensions.volume_affinity == Some(true), extensions.volume_on_drain.as_deref() == Some("move"));
+    let moves_on_drain = extensions.volume_on_drain.as_deref() == Some("move");
     let autoscale = extensions.autoscale.as_ref();
     let conflicts = [
         (
@@ -82,8 +81,6 @@ fn find_conflict(service: &Service, spec: &ServiceSpec) -> Option<(&'static str,
             "a cron job is a replicated job: remove `deploy.mode`",
         ),
         ("single", extensions.single == Some(true) && !is_replicated, REPLICATED),
-        ("volume_affinity", has_volume_affinity && !is_replicated, REPLICATED),
-        ("volume_affinity", has_volume_affinity && !has_volume, VOLUME),
         ("volume_on_drain", moves_on_drain && !is_replicated, REPLICATED),
         ("volume_on_drain", moves_on_drain && !has_volume, VOLUME),
         ("autoscale", autoscale.is_some() && !is_replicated, REPLICATED),

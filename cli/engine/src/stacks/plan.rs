@@ -313,21 +313,21 @@ pub(super) fn build_release_plan(prepared_stack: &Prepared, stack_state: &mut St
         release_plan.steps.retain(|step| step.action != Action::Remove || rollback.removable.contains(&step.name));
         release_plan.steps.splice(..0, restore_steps);
     }
-    let (ended_backups, warnings) = lost_settings(&release_plan, stack_state);
+    let ended_backups = ended_backups(&release_plan, stack_state);
     // A rollback is urgent, and has no file in which the policy could be declared.
     if prepared_stack.rollback.is_none() && !ended_backups.is_empty() {
         let remedy = "or first remove it with `skep service update --volume-backup-rm`";
         return Err(crate::error::Error::bad_argument(format!("{}, {remedy}", ended_backups.join("; "))));
     }
-    release_plan.warnings.extend([ended_backups, warnings].concat());
+    release_plan.warnings.extend(ended_backups);
     let removed_services =
         release_plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
     let stack_document = Document::new(&prepared_stack.desired, stack_state, &Vec::from_iter(removed_services));
     Ok(Plan { document: Some(stack_document), rollback: prepared_stack.rollback.clone(), ..release_plan })
 }
 
-/// The backup policies that end with a removed service although their volumes stay in use, and the warnings about two writers.
-fn lost_settings(plan: &Plan, state: &State) -> (Vec<String>, Vec<String>) {
+/// The backup policies that end with a removed service although their volumes stay in use.
+fn ended_backups(plan: &Plan, state: &State) -> Vec<String> {
     let (mut removed_specs, mut new_specs) = (Vec::new(), Vec::new());
     let mut remaining_services = BTreeMap::from_iter(&state.services);
     for step in &plan.steps {
@@ -341,25 +341,7 @@ fn lost_settings(plan: &Plan, state: &State) -> (Vec<String>, Vec<String>) {
     }
     new_specs
         .extend(remaining_services.into_values().map(|service| plan.changed.get(&service.id).unwrap_or(&service.spec)));
-    (backups::ended_backup_warnings(&removed_specs, &new_specs), shared_volume_warnings(&new_specs))
-}
-
-/// Warns about volumes that several services write to. `single` applies only within one service, so renaming a service without `--prune`
-/// gives its volume a second writer.
-fn shared_volume_warnings(services: &[&ServiceSpec]) -> Vec<String> {
-    let mut writers_by_volume = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for spec in services.iter().filter(|spec| spec.task_template.single == Some(true)) {
-        let mounts = spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).flatten();
-        for mount in mounts.filter(|it| it.kind == "volume" && it.read_only != Some(true)) {
-            writers_by_volume.entry(&mount.source).or_default().extend(spec.name.as_deref());
-        }
-    }
-    writers_by_volume.retain(|volume, names| names.len() > 1 && !volume.is_empty() && !volume.contains("{{"));
-    let format_warning = |(volume, names): (&str, BTreeSet<&str>)| {
-        let names = Vec::from_iter(names).join(" and ");
-        format!("{names} can write to volume {volume} at once, despite `single`: after a rename, use --prune")
-    };
-    writers_by_volume.into_iter().map(format_warning).collect()
+    backups::ended_backup_warnings(&removed_specs, &new_specs)
 }
 
 /// Computes the steps that deploy a stack.

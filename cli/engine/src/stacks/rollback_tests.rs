@@ -298,18 +298,3 @@ fn stack_service_rename_that_drops_a_backup_is_refused() {
     let error = build_release_plan(&renamed, &mut model.state).err().unwrap();
     assert!(error.to_string().starts_with("volume app_d loses its backup"), "{error}");
 }
-
-#[test]
-fn renaming_a_single_instance_service_without_prune_warns_of_two_volume_writers() {
-    let file = |name: &str| {
-        stack(&format!(
-            "services: {{{name}: {{image: a, volumes: ['d:/d'], x-skep: {{single: true}}}}}}\nvolumes: {{d: }}"
-        ))
-    };
-    let mut model = Model::default();
-    model.deploy(&file("db"), false);
-    for prune in [false, true] {
-        let warnings = model.plan(&file("pg"), prune).warnings.concat();
-        assert_eq!(warnings.contains("app_db and app_pg can write to volume app_d"), !prune, "{warnings}");
-    }
-}

@@ -102,7 +102,7 @@ impl Engine {
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
         let log_driver = settings::parse_default_log_driver(request.spec.task_defaults.log_driver.as_ref())?;
         let mut spec = ClusterSpec { autolock, external_cas, log_driver, ..to_cluster_spec(&request.spec) };
-        spec.default_volume_affinity = request.spec.orchestration.default_volume_affinity.unwrap_or_default();
+        settings::set_default_volume_affinity(&mut spec, request.spec.orchestration.default_volume_affinity);
         spec.proxy = merge_proxy_spec(None, request.spec.proxy.as_ref())?;
         if let Some(strategy) = settings::parse_placement_strategy(&request.spec.orchestration)? {
             spec.set_placement_strategy(strategy);
@@ -230,14 +230,31 @@ impl Engine {
         }
     }
 
+    /// The replicas that have files on this node's disk, each with its volume or directory.
+    ///
+    /// # Errors
+    /// The containers cannot be read.
+    pub async fn service_data_here(&self) -> Result<Vec<String>> {
+        let runtime = self.runtime()?;
+        run_blocking(move || skep_worker::replica_data_here(&runtime)).await
+    }
+
     /// Leaves the swarm and removes its upgrade snapshots; returns a warning about the remaining nodes, if any.
     ///
     /// # Errors
-    /// [`ErrorKind::NotInSwarm`], or the agent's error if the swarm needs this manager.
+    /// [`ErrorKind::NotInSwarm`]. Without `force`, also if the swarm needs this manager, or a replica has its data here.
     pub async fn swarm_leave(&self, force: bool, agent_program: &AgentProgram) -> Result<Option<String>> {
         self.require_root()?;
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, "This node is not part of a swarm"));
+        }
+        if !force && let data @ [_, ..] = &self.service_data_here().await?[..] {
+            return Err(Error::conflict(format!(
+                "this node has the only copy of the data of {}. Move it first, with `skep node update --availability drain --move-volumes {}` \
+                 on a manager. With --force, the files stay here, and those tasks stop and wait for them",
+                data.join(", "),
+                skep_base::host::hostname()
+            )));
         }
         // Start the agent if necessary: leaving must also work while it is not running.
         let agent = Agent::connect_or_spawn(self, agent_program).await?;

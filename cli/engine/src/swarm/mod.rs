@@ -62,7 +62,7 @@ pub struct SwarmChange {
     pub snapshot_interval: Option<u64>,
     /// How nodes are chosen for tasks.
     pub placement_strategy: Option<PlacementStrategy>,
-    /// Whether replicated services with writable named volumes have volume affinity by default.
+    /// Whether services have volume affinity unless they say otherwise.
     pub default_volume_affinity: Option<bool>,
     /// Whether a manager that was stopped needs the unlock key.
     pub autolock: Option<bool>,
@@ -168,7 +168,7 @@ impl Swarm {
         spec.task_history_limit = change.task_history_limit.or(spec.task_history_limit);
         spec.max_snapshots = change.max_snapshots.unwrap_or(spec.max_snapshots);
         spec.snapshot_interval = change.snapshot_interval.unwrap_or(spec.snapshot_interval);
-        spec.default_volume_affinity = change.default_volume_affinity.unwrap_or(spec.default_volume_affinity);
+        settings::set_default_volume_affinity(&mut spec, change.default_volume_affinity);
         if let Some(strategy) = change.placement_strategy {
             spec.set_placement_strategy(strategy.into());
         }

@@ -141,9 +141,6 @@ pub struct TaskLine {
     /// Whether restart backoff delays this task, because earlier tasks in its slot failed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_crash_loop: bool,
-    /// A warning, set if the task started on a different node than the one that holds its slot's volume data.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub volume_warning: String,
 }
 
 /// A network in the overview.
@@ -311,7 +308,6 @@ fn to_task_line(task: &Task) -> TaskLine {
         },
         trouble: mark_crash_loop(is_crash_loop, first_non_empty([&status.err, &task.waits_for, &task.waits_out])),
         is_crash_loop,
-        volume_warning: task.volume_warning.clone(),
     }
 }
 

@@ -177,6 +177,9 @@ fn merge_cluster_spec(current_spec: ClusterSpec, requested_spec: &docker::SwarmS
         force_rotate: ca_config.force_rotate.filter(|number| *number != 0).unwrap_or(current_spec.force_rotate),
         autolock: requested_spec.encryption_config.auto_lock_managers,
         default_volume_affinity: orchestration.default_volume_affinity.unwrap_or(current_spec.default_volume_affinity),
+        no_default_volume_affinity: orchestration
+            .default_volume_affinity
+            .map_or(current_spec.no_default_volume_affinity, |is_on| !is_on),
         external_cas: root::to_proto_external_cas(
             ca_config.external_cas.as_deref().unwrap_or_default(),
             ca_config.signing_ca_cert.as_deref(),
@@ -233,7 +236,8 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
         orchestration: docker::Orchestration {
             task_history_retention_limit: spec.task_history_limit,
             placement_strategy: is_binpack.then(|| "binpack".to_owned()),
-            default_volume_affinity: spec.default_volume_affinity.then_some(true),
+            default_volume_affinity: (spec.default_volume_affinity || spec.no_default_volume_affinity)
+                .then_some(spec.default_volume_affinity),
         },
         task_defaults: docker::TaskDefaults {
             log_driver: spec.log_driver.map(|driver| Driver { name: Some(driver.name), options: Some(driver.options) }),
@@ -255,6 +259,13 @@ fn to_docker_swarm_spec(spec: ClusterSpec) -> docker::SwarmSpec {
         encryption_config: docker::EncryptionConfig { auto_lock_managers: spec.autolock },
         proxy: spec.proxy.map(to_docker_proxy_config),
         ..docker::SwarmSpec::default()
+    }
+}
+
+/// Stores the swarm's default only if the user has set it.
+pub(super) fn set_default_volume_affinity(spec: &mut ClusterSpec, is_on: Option<bool>) {
+    if let Some(is_on) = is_on {
+        (spec.default_volume_affinity, spec.no_default_volume_affinity) = (is_on, !is_on);
     }
 }
 
@@ -354,6 +365,8 @@ mod tests {
         assert_eq!(request.orchestration.default_volume_affinity.take(), Some(true));
         assert!(merge_cluster_spec(current.clone(), &request).unwrap().default_volume_affinity);
         request.orchestration.default_volume_affinity = Some(false);
-        assert!(!merge_cluster_spec(current, &request).unwrap().default_volume_affinity);
+        let off = merge_cluster_spec(current, &request).unwrap();
+        assert!(!off.default_volume_affinity && off.no_default_volume_affinity);
+        assert_eq!(to_docker_swarm_spec(off).orchestration.default_volume_affinity, Some(false));
     }
 }

@@ -75,7 +75,7 @@ pub struct Step {
 pub struct Plan {
     /// One upgrade step for each node, in upgrade order.
     pub steps: Vec<Step>,
-    /// Warnings about nodes that have rolled back, or that run another build of the release.
+    /// Warnings about nodes that have rolled back, or that run another build of the release, and about services whose placement changes.
     pub warnings: Vec<String>,
 }
 
@@ -138,6 +138,9 @@ impl Swarm {
                 version,
                 action,
             });
+        }
+        if upgrade_plan.steps.iter().any(|step| matches!(step.action, Action::Install(_) | Action::Restart(_))) {
+            upgrade_plan.warnings.extend(self.placement_changes().await?);
         }
         upgrade_plan.steps.sort_by(|a, b| (a.rank, &a.hostname).cmp(&(b.rank, &b.hostname)));
         Ok(upgrade_plan)

@@ -17,4 +17,3 @@ pub use skep_cluster::api::{
     StartRestoreResponse, StartVerificationRequest, VolumeOperationKind,
 };
 pub use snapshots::SnapshotSummary;
-pub use warnings::NodeDeparture;

@@ -116,11 +116,6 @@ fn task_table_row(listed_task: &ListedTask, name: &str, now: Timestamp, no_trunc
     let error_messages =
         [format_crash_loop_message(status, now), status.err.clone().or_else(|| status.waits_for.clone())];
     let error = error_messages.into_iter().flatten().collect::<Vec<_>>().join(": ");
-    let error = match &status.volume_warning {
-        Some(warning) if error.is_empty() => warning.clone(),
-        Some(warning) => format!("{error}; {warning}"),
-        None => error,
-    };
     let error = match (error.as_str(), no_trunc) {
         ("", _) => String::new(),
         (error, true) => format!("\"{error}\""),

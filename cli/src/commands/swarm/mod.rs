@@ -157,7 +157,13 @@ fn format_join_instructions(role: &str, token: &str, address: &str) -> String {
 
 fn leave_swarm(node: &Node, args: &Leave) -> Result<i32> {
     let agent_settings = agent_launch_settings(node)?;
-    let warning = context::block_on(async { Ok(node.engine().swarm_leave(args.force, &agent_settings).await?) })?;
+    let warning = context::block_on(async {
+        // A forced leave must work on a damaged node too.
+        for data in node.engine().service_data_here().await.unwrap_or_default().iter().filter(|_| args.force) {
+            eprintln!("WARNING: this node takes the data of {data} out of the swarm");
+        }
+        Ok(node.engine().swarm_leave(args.force, &agent_settings).await?)
+    })?;
     if let Some(warning) = warning {
         eprintln!("WARNING: {warning}");
     }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use skep_base::error::chain_of;
 use skep_base::host::hostname;
+use skep_cluster::api::MountedData;
 use skep_cluster::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
 use skep_cluster::model::{
     AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
@@ -16,11 +18,12 @@ use skep_cluster::one_off::is_one_off;
 use skep_common::sockets;
 use skep_image::Reference;
 use skep_net::SandboxId;
+use skep_runtime::config::ContainerRecord;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
 use super::gpus;
-use super::volumes::probe;
+use super::volumes::{probe, task_data};
 use super::watch::{self, DirectoryWatch};
 use super::{
     ExecutorState, from_net_error, from_runtime_error, hooks, logs, one_off, remove_container, run_on_blocking_pool,
@@ -39,6 +42,10 @@ const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The polling interval when the container cannot be watched.
 const UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The limits of the time between two looks at an anonymous volume that has no written files yet.
+const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
 /// The handle of one task's container.
 pub(super) struct TaskController {
     executor: Arc<ExecutorState>,
@@ -50,6 +57,9 @@ pub(super) struct TaskController {
     /// waits for a creation that is still running after its future was dropped.
     removed: Arc<Mutex<bool>>,
     failure_cause: Arc<Mutex<Option<TaskCause>>>,
+    /// What was last found at the container's mounts.
+    data: Arc<Mutex<Option<MountedData>>>,
+    created_at: Instant,
 }
 
 /// The process of the container's shim.
@@ -70,6 +80,8 @@ impl TaskController {
             shim: Arc::default(),
             removed: Arc::default(),
             failure_cause: Arc::default(),
+            data: Arc::default(),
+            created_at: Instant::now(),
         }
     }
 
@@ -114,6 +126,14 @@ impl TaskController {
             Some(pid) if watch::wait_for_exit(pid).await.is_ok() => lock_shim().ended = observed_pid,
             _ => tokio::time::sleep(SHIM_POLL_INTERVAL).await,
         }
+    }
+
+    /// Returns when it is time to look for the first file in an anonymous volume. Most programs write that when they start.
+    async fn wait_for_next_look(&self) {
+        if !self.data.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|data| data.has_unwritten) {
+            return std::future::pending().await;
+        }
+        tokio::time::sleep((self.created_at.elapsed() / 20).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX)).await;
     }
 
     /// Runs the `pre_stop` hooks of a running container. Returns the seconds left for it to exit; `None` means its own
@@ -190,6 +210,8 @@ impl Controller for TaskController {
                     executor.assigned_network(network)
                 })?;
                 probe::check_not_held(&executor.runtime, &config, &set_cause)?;
+                task_data::add_replica_settings(&executor.runtime, &task, &mut config)
+                    .map_err(|error| ExecutorError::Fatal(chain_of(&error)))?;
                 config.device_requests.extend(gpus::request_for(&task, || executor.runtime.devices())?);
                 let created_container = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
                 tracing::debug!(container.id = %created_container.id, "created");
@@ -245,19 +267,22 @@ impl Controller for TaskController {
             TemplateContext::new(&self.task, &hostname()).render_secrets_and_configs(&self.task, secrets_and_configs);
         let (file_contents, env_contents) = split_files_and_variables(&self.task, rendered_contents);
         let rendered_contents = file_contents.into_iter().chain(env_contents).collect::<Result<Vec<_>, _>>()?;
-        let task = Arc::clone(&self.task);
+        let (task, data) = (Arc::clone(&self.task), Arc::clone(&self.data));
         let set_cause = self.cause_setter();
         let start_container = self.bind_work_to_container(move |executor, id| {
             let id = id.ok_or_else(|| {
                 ExecutorError::Fatal("cannot start the task: its container no longer exists".to_owned())
             })?;
-            let (_, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
+            let (record, state) = executor.runtime.record(&id).map_err(from_runtime_error)?;
             if state.status.is_active() || state.started_at.is_some() {
                 return Ok(());
             }
             // Check again that the volumes hold the data that the task expects. The container may have been created long ago, even before a
             // reboot.
             probe::check_task_data(&executor.runtime, &task, &set_cause)?;
+            // The previous task may have written its first file when it stopped.
+            examine_mounts(&executor.runtime, &task, &record, &data)
+                .map_err(|error| ExecutorError::Temporary(chain_of(&error)))?;
             // The lease limits how long the container may run without renewal. Subtract the time since `start` was called, because on a
             // busy host the start may have been queued.
             let remaining_lease =
@@ -334,7 +359,7 @@ impl Controller for TaskController {
     }
 
     async fn observe(&self) -> Result<ContainerObservation, ExecutorError> {
-        let (task, shim) = (Arc::clone(&self.task), Arc::clone(&self.shim));
+        let (task, shim, data) = (Arc::clone(&self.task), Arc::clone(&self.shim), Arc::clone(&self.data));
         let read_state = self.bind_work_to_container(move |executor, id| {
             let Some(id) = id else { return Ok(ContainerObservation::default()) };
             let (record, state) = match executor.runtime.cached_container_record(&id) {
@@ -352,6 +377,12 @@ impl Controller for TaskController {
             let published_ports =
                 if record.resolved.ports.is_empty() { Vec::new() } else { bound_host_ports(&executor.runtime, &id) };
             let mut observation = to_container_observation(&id, &state, has_health_check, published_ports);
+            observation.container.data = examine_mounts(&executor.runtime, &task, &record, &data)
+                .inspect_err(|error| {
+                    tracing::warn!(container.id = id, error = chain_of(error), "cannot examine the mounts")
+                })
+                .ok()
+                .or_else(|| data.lock().unwrap_or_else(PoisonError::into_inner).clone());
             let first_denial = || executor.runtime.selinux_denials(&record).into_iter().next();
             if has_exited && state.exit_code != 0 && !state.stopped_by_user {
                 observation.error = observation.error.or_else(first_denial);
@@ -376,6 +407,7 @@ impl Controller for TaskController {
             return tokio::select! {
                 () = current_watch.wait_for_change() => {}
                 () = self.wait_for_shim_exit() => {}
+                () = self.wait_for_next_look() => {}
                 () = self.executor.one_off_clients.wait_until_attached_is(&self.task.id, false), if has_client => {}
             };
         }
@@ -452,6 +484,23 @@ impl Controller for TaskController {
     }
 }
 
+/// Brings `known` up to date. Only a container that has anonymous volumes without written files is examined more than once.
+fn examine_mounts(
+    runtime: &Runtime,
+    task: &Task,
+    record: &ContainerRecord,
+    known: &Mutex<Option<MountedData>>,
+) -> skep_base::error::Result<MountedData> {
+    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut data = match known.clone() {
+        Some(data) if !data.has_unwritten => return Ok(data),
+        Some(data) => data,
+        None => task_data::describe_mounts(runtime, task, record)?,
+    };
+    task_data::keep_written_volumes(runtime, task, record, &mut data)?;
+    Ok(known.insert(data).clone())
+}
+
 /// Pulls the task's image and its mounted images if needed. The credentials are used only for the main image's
 /// registry.
 pub(super) async fn ensure_task_images(
@@ -526,6 +575,7 @@ fn to_container_observation(
             exit_code: state.exit_code,
             oom_killed: state.oom_killed,
             health: to_container_health(healthy).into(),
+            data: None,
         },
         ports,
         error,

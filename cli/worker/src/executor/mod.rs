@@ -62,6 +62,7 @@ use tokio::sync::Notify;
 pub use self::engine_hooks::EngineHooks;
 use self::limiter::Limiter;
 pub use self::pulls::{PullMetrics, Registries};
+pub use self::volumes::task_data::replica_data_here;
 use crate::VERSION;
 use crate::convert::task_to_container::AssignedNetworkInfo;
 use crate::images::ImageGcPolicy;

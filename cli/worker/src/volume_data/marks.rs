@@ -18,6 +18,8 @@ pub(crate) enum Mark {
     KeptFor,
     /// Holds the ID of the volume's data, if the volume contains files.
     HasFiles,
+    /// Another node's copy has replaced the volume.
+    Superseded,
 }
 
 impl Mark {
@@ -25,6 +27,7 @@ impl Mark {
         volume.mountpoint.with_file_name(match self {
             Self::KeptFor => "kept-for",
             Self::HasFiles => "has-files",
+            Self::Superseded => "superseded",
         })
     }
 
@@ -88,6 +91,22 @@ pub fn reason_to_keep(runtime: &Runtime, volume: &Volume) -> Result<String> {
         return Ok(if volume.anonymous { "" } else { reason }.to_owned());
     };
     Ok(kept.reason_to_keep(&volume.name).unwrap_or_default())
+}
+
+/// Which spec names a volume; `None` if none does, or if another node's copy has replaced it.
+pub(crate) fn reason_in_use(runtime: &Runtime, volume: &Volume) -> Result<Option<String>> {
+    let kept: Option<KeptVolumes> = files::load(&kept_volumes_file(runtime)).map_err(skep_runtime::Error::from)?;
+    let is_superseded = !Mark::Superseded.read(volume)?.is_empty();
+    Ok(kept.filter(|_| !is_superseded).and_then(|kept| kept.reason_to_keep(&volume.name)))
+}
+
+/// Why not even `volume rm` may remove a volume. Waits a moment for the leader, whose word may be on its way after a `service rm`.
+pub fn reason_to_refuse_removal(runtime: &Runtime, volume: &Volume) -> Result<Option<String>> {
+    let started_at = Instant::now();
+    while reason_in_use(runtime, volume)?.is_some() && started_at.elapsed() < Duration::from_secs(2) {
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    reason_in_use(runtime, volume)
 }
 
 /// Gives the leader a moment to say which volumes the swarm needs, if it has not yet, as just after a join.

@@ -107,7 +107,7 @@ impl<'a> Destination<'a> {
             return error;
         }
         error.because(format!(
-            "there may be no room for the backup beside volume {name}; to give up its files first, stop what uses the volume, run \
+            "there may be no room for the backup beside volume {name}; to give up its files first, remove what uses the volume, run \
              `skep volume rm {name}` on its node and restore again"
         ))
     }

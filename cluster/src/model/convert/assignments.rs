@@ -51,7 +51,7 @@ impl From<Assignment> for api::Assignment {
                 Assignment::Task(task) => {
                     let mut task = Arc::unwrap_or_clone(task);
                     // For a node of any release, `single` means that it has to fence the task.
-                    task.spec.single &= !task.is_unfenced();
+                    task.spec.single = task.is_single() && !task.is_unfenced();
                     Item::Task(Box::new(task.into()))
                 }
                 Assignment::Network(network) => Item::Network(Arc::unwrap_or_clone(network).into()),

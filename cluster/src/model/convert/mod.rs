@@ -14,11 +14,12 @@ use crate::previous_release;
 
 /// Generates conversions between a model type and its protobuf message. `plain` fields use `into()`, a `part` is a
 /// message that the model requires, a `kind` is an enum, and `maybe` and `many` are optional and repeated messages.
+/// The model lacks the `unused` fields, which only older releases have stored.
 /// `read` changes the message before it becomes the model, and `write` after the model has become the message.
 macro_rules! mirror {
     ($name:ident {
         plain: [$($plain:ident)*] $(, part: [$($part:ident)*])? $(, kind: [$($kind:ident)*])?
-        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])? $(, read: $read:path)? $(, write: $write:path)?
+        $(, maybe: [$($maybe:ident)*])? $(, many: [$($many:ident)*])? $(, unused: [$($unused:ident)*])? $(, read: $read:path)? $(, write: $write:path)?
     }) => {
         impl From<api::$name> for $name {
             fn from(source: api::$name) -> Self {
@@ -42,6 +43,7 @@ macro_rules! mirror {
                     $($($kind: self.$kind.into(),)*)?
                     $($($maybe: self.$maybe.map(Into::into),)*)?
                     $($($many: self.$many.into_iter().map(Into::into).collect(),)*)?
+                    $($($unused: Default::default(),)*)?
                 }
             }
         }
@@ -67,7 +69,7 @@ mod proxy;
 mod stored;
 mod tunnels;
 
-mirror! { NodeSpec { plain: [], part: [annotations], kind: [desired_role availability] } }
+mirror! { NodeSpec { plain: [], part: [annotations], kind: [desired_role availability drain_mode] } }
 mirror! { NodeAttachment { plain: [network_id address] } }
 mirror! { Node {
     plain: [id data_path_addr],
@@ -103,9 +105,10 @@ mirror! { UpdateStatus {
 mirror! { Schedule { plain: [cron time_zone history], kind: [overlap] } }
 mirror! { Service {
     plain: [id spec_version previous_spec_version pending_delete allocation_error volume_nodes volume_order
-        default_volume_affinity pinned_by_operation],
+        no_default_volume_affinity image_volumes host_names],
     part: [meta spec],
-    maybe: [previous_spec endpoint update_status job_status autoscale rebalance]
+    maybe: [previous_spec endpoint update_status job_status autoscale rebalance],
+    unused: [default_volume_affinity pinned_by_operation]
 }}
 
 mirror! { PortStatus { plain: [], many: [ports] } }
@@ -119,12 +122,13 @@ mirror! { NetworkAttachment { plain: [network_id address aliases] } }
 mirror! { Task {
     plain: [
         id spec_version service_id slot node_id restarts_ns not_before_ns waiting_since_ns created_at_version failures
-        job_iteration preferred_node waits_for waits_out single_since volume_warning
+        job_iteration preferred_node waits_for waits_out single_since is_disposable image_volumes host_name
     ],
     part: [meta spec annotations service_annotations status endpoint],
     kind: [desired_state],
     maybe: [assigned_resources default_log_driver],
     many: [networks],
+    unused: [volume_warning],
     read: views::read_task,
     write: previous_release::add_task_labels
 }}
@@ -253,6 +257,7 @@ impl From<api::ServiceSpec> for ServiceSpec {
             volume_affinity: proto.volume_affinity,
             request_form: proto.request_form,
             no_volume_affinity: proto.no_volume_affinity,
+            no_single: proto.no_single,
             move_volumes_on_drain: proto.move_volumes_on_drain,
             backups: proto.backups,
             routes: proto.routes,
@@ -282,6 +287,7 @@ impl From<ServiceSpec> for api::ServiceSpec {
             volume_affinity: spec.volume_affinity,
             request_form: spec.request_form,
             no_volume_affinity: spec.no_volume_affinity,
+            no_single: spec.no_single,
             move_volumes_on_drain: spec.move_volumes_on_drain,
             backups: spec.backups,
             routes: spec.routes,
@@ -344,6 +350,7 @@ mod tests {
                 exit_code: 3,
                 oom_killed: true,
                 health: 2,
+                data: Some(api::MountedData { local: vec!["/data".into()], ..Default::default() }),
             }),
             port_status: Some(api::PortStatus { ports: vec![port.clone()] }),
             applied_at_ns: 4,
@@ -375,7 +382,10 @@ mod tests {
             job_iteration: Some(0),
             preferred_node: "p".into(),
             waits_for: "service db".into(),
-            volume_warning: "left behind".into(),
+            volume_warning: String::new(),
+            is_disposable: true,
+            image_volumes: vec!["/data".into()],
+            host_name: "db-1".into(),
             waits_out: "node a".into(),
             single_since: 13,
             default_log_driver: Some(api::LogDriver { name: "local".into(), ..Default::default() }),
@@ -402,6 +412,7 @@ mod tests {
             rebalance_parallelism: 4,
             after: vec![api::Dependency { service: "db".into(), condition: 1 }],
             no_volume_affinity: true,
+            no_single: true,
             move_volumes_on_drain: true,
             backups: vec![api::BackupPolicy::default()],
             routes: vec!["shop.example.com:80".into()],
@@ -433,15 +444,23 @@ mod tests {
             }),
             autoscale: Some(api::AutoscaleStatus { replicas: 2, ..Default::default() }),
             rebalance: Some(api::Rebalance { moved: 3, ..Default::default() }),
-            default_volume_affinity: true,
-            pinned_by_operation: true,
+            default_volume_affinity: false,
+            pinned_by_operation: false,
+            no_default_volume_affinity: true,
+            image_volumes: vec!["/data".into()],
+            host_names: [(1, "db-1".into())].into(),
             volume_nodes: [(1, "n".into())].into(),
             volume_order: vec![2, 1],
         });
         check::<Node, _>(api::Node {
             id: "n".into(),
             meta,
-            spec: Some(api::NodeSpec { annotations: annotations.clone(), desired_role: 1, availability: 2 }),
+            spec: Some(api::NodeSpec {
+                annotations: annotations.clone(),
+                desired_role: 1,
+                availability: 2,
+                drain_mode: 1,
+            }),
             description: Some(api::NodeDescription { hostname: "h".into(), ..Default::default() }),
             status: Some(api::NodeStatus {
                 state: 2,

@@ -97,7 +97,7 @@ impl NodeVolumes for ActiveNode {
 
     async fn report_volumes(&self, request: Request<ReportVolumesRequest>) -> Result<Response<VolumeReport>, Status> {
         self.require_current_manager(&request)?;
-        let volumes = self.volume_host()?.report_volumes(request.into_inner().kept).await;
+        let volumes = self.volume_host()?.report_volumes(request.into_inner()).await;
         Ok(Response::new(VolumeReport { found: volumes.map_err(|error| Status::unavailable(error.to_string()))? }))
     }
 

@@ -46,7 +46,6 @@ const CASES: &[Case] = &[
     ("ca-certificate swarm-root", "expires in", |s| s.set_root(89), |s| s.set_root(91)),
     ("ca-certificate route-ca", "expires in", |s| s.internal_route(89, 60), REMOVE),
     ("volume-data data", "not found", |s| { s.create(with_volume(), 8); s.find_data(DataProblem::Missing) }, |s| s.find_data(DataProblem::None)),
-    ("volume-data web", "data", |s| { s.create(ServiceSpec { volume_affinity: false, ..placed(with_volume(), "a") }, 8); s.change(|it| *it = placed(it.clone(), "b"), 20) }, |s| s.change(|it| it.task.force_update += 1, 20)),
     ("service-down web", "0 of 2 tasks running: no suitable node", |s| s.create(placed(replicated(2, "app"), "d"), 5), |s| s.change(scale(0), 0)),
     ("service-down web", "meets its constraints", |s| s.create(ServiceSpec { mode: Mode::Global, ..placed(replicated(0, "app"), "d") }, 5), REMOVE),
     ("service-down web", "restart policy", |s| s.create(ServiceSpec { mode: Mode::Replicated(1), ..job("bad") }, 9), |s| s.change(image("app"), 20)),
@@ -148,7 +147,7 @@ fn every_problem_kind_has_cause_and_remedy_and_clears_after_repair() {
 }
 
 fn with_volume() -> ServiceSpec {
-    let mut spec = ServiceSpec { volume_affinity: true, ..replicated(1, "app") };
+    let mut spec = replicated(1, "app");
     spec.task.container.mounts.push(Mount { source: "data".into(), target: "/data".into(), ..Mount::default() });
     spec
 }

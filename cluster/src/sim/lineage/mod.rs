@@ -63,12 +63,13 @@ fn seeds() -> Range<u64> {
 #[test]
 fn random_operator_actions_neither_lose_nor_mix_up_data() {
     let (count, mut failed, mut successes) = (seeds().count(), Vec::new(), Vec::new());
-    let mut warned_seeds = 0;
+    let (mut refusing_seeds, mut waiting_seeds) = (0, 0);
     for seed in seeds() {
         println!("seed {seed}");
         let actions = Action::generate(seed, ACTIONS_PER_SEED);
         let mut outcome = run(Release::Current, &actions, |_| true);
-        warned_seeds += usize::from(outcome.oracle.successes.contains(&oracle::WARNED_START));
+        refusing_seeds += usize::from(outcome.oracle.successes.contains(&oracle::REFUSAL));
+        waiting_seeds += usize::from(outcome.oracle.successes.contains(&oracle::WAIT));
         successes.append(&mut outcome.oracle.successes);
         if !outcome.oracle.violated.is_empty() {
             let outcome = if count == 1 { shrink(actions, outcome) } else { outcome };
@@ -78,9 +79,12 @@ fn random_operator_actions_neither_lose_nor_mix_up_data() {
     }
     let successes = successes.into_iter().counts();
     println!("successes: {:?}", successes.iter().sorted().collect_vec());
-    println!("in {warned_seeds} of {count} seeds, a task has started on other data with a warning");
+    println!(
+        "of {count} seeds, {refusing_seeds} have a refusal, {waiting_seeds} a wait with its reason, and {} a violation",
+        failed.len()
+    );
     assert!(failed.is_empty(), "seeds {failed:?} violate an invariant: reduce one with `make sim-lineage SEED=N`");
-    // A swarm that refuses everything, or warns of everything, violates no invariant.
+    // A swarm that refuses everything violates no invariant.
     let minimum = count / DEFAULT_SEEDS as usize * 3;
     for name in ACTIONS.iter().map(|kind| kind.0).chain(oracle::OUTCOMES) {
         assert!(successes.get(name).unwrap_or(&0) >= &minimum, "{name:?} has succeeded fewer than {minimum} times");
@@ -110,6 +114,6 @@ fn assert_violates(release: Release, invariants: impl IntoIterator<Item = Invari
 
 #[test]
 fn volume_simulation_detects_managers_that_go_by_their_records_alone() {
-    let invariants = [Invariant::RunsWhereDataIs, Invariant::PruneKeepsNamedVolume, Invariant::ImageVolumeIsReported];
+    let invariants = [Invariant::RunsWhereDataIs, Invariant::PruneKeepsNamedVolume];
     assert_violates(Release::WithoutReports, invariants);
 }

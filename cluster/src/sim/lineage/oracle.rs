@@ -9,21 +9,22 @@ pub(super) enum Invariant {
     RestoreReturnsLineage,
     NewestSnapshotStays,
     ShownBackupIsRestorable,
-    NoSilentStartOnOtherData,
+    NoStartOnOtherData,
     PruneKeepsCurrentCopy,
     PruneKeepsNamedVolume,
     RunsWhereDataIs,
-    ImageVolumeIsReported,
     OneWriterPerSlot,
     UndecidedSwarmWritesNothing,
     SwarmSettles,
+    WaitHasReason,
 }
 
 const EXPIRY: &str = "expire a snapshot";
 const SHOWN_BACKUP: &str = "show a backup";
-const QUIET_RESTART: &str = "restart on the same data without a warning";
+const QUIET_RESTART: &str = "restart on the same data";
 pub(super) const FOUND_DATA: &str = "start on data that the service has not created";
-pub(super) const WARNED_START: &str = "start on other data with a warning";
+pub(super) const REFUSAL: &str = "refuse a change";
+pub(super) const WAIT: &str = "wait with a reason";
 /// What has to happen often, besides the actions.
 pub(super) const OUTCOMES: [&str; 4] = [EXPIRY, SHOWN_BACKUP, QUIET_RESTART, FOUND_DATA];
 
@@ -89,8 +90,6 @@ pub(super) struct Oracle {
     pub violated: BTreeSet<Invariant>,
     pub successes: Vec<&'static str>,
     pub log: Vec<String>,
-    /// The tasks that have started on other data and show no warning yet, with the volume and what they found.
-    pub unwarned: BTreeMap<String, String>,
     /// The swarm that each restored swarm comes from.
     originals: BTreeMap<usize, usize>,
     /// Restored swarms: `true` for a replacement and `false` for a drill, once the operator has decided.
@@ -148,13 +147,13 @@ impl Oracle {
         std::iter::successors(Some(at.clone()), next).collect()
     }
 
-    pub(super) fn check_start(&mut self, task: &str, slot: &Slot, found: &Files, has_warning: bool) {
+    pub(super) fn check_start(&mut self, slot: &Slot, found: &Files) {
         let Some(data) = self.slots.get(slot) else { return };
         if !found.includes(&data.expected) {
             let detail =
                 format!("{slot:?} had {:?} on {}, and finds {:?}", data.expected.writes, data.home.node, found.writes);
-            self.unwarned.insert(task.to_owned(), detail);
-        } else if !has_warning {
+            self.violate(Invariant::NoStartOnOtherData, detail);
+        } else {
             self.successes.push(QUIET_RESTART);
         }
     }
@@ -192,7 +191,7 @@ impl Oracle {
         files
     }
 
-    /// The operator has accepted, or been warned, that a copy has lost its data. That holds for all slots that share it.
+    /// The operator has accepted that a copy has lost its data. That holds for all slots that share it.
     pub(super) fn accept_loss(&mut self, at: &Location, listed: &[Slot]) {
         let places = self.under_later_names(at);
         for (_, data) in

@@ -18,9 +18,6 @@ use crate::inventory::Volumes;
 use crate::model::{Task, TaskCause, TaskReport};
 use crate::volumes::probes::Probe;
 
-/// The image whose `VOLUME` no spec mounts, and the path of that.
-pub(super) const IMAGE_WITH_VOLUME: (&str, &str) = ("db:volume", "/image-volume");
-
 #[derive(Clone, Default)]
 pub(super) struct Volume {
     pub files: Files,
@@ -88,10 +85,6 @@ impl Swarm {
             let mount = FoundMount { task_id: task.id.to_string(), is_writable: true, ..FoundMount::default() };
             for name in task.volume_names(None) {
                 volumes.entry(name).or_default().mounts.push(mount.clone());
-            }
-            if task.spec.container.image == IMAGE_WITH_VOLUME.0 {
-                let mounts = vec![FoundMount { target: IMAGE_WITH_VOLUME.1.into(), is_anonymous: true, ..mount }];
-                volumes.insert(task.id.to_string(), FoundVolume { has_files: true, mounts, ..FoundVolume::default() });
             }
         }
         Some(volumes)

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::Release;
-use super::oracle::{Invariant, Location, Oracle, Slot, Slots, WARNED_START};
+use super::oracle::{Invariant, Location, Oracle, Slot, Slots, WAIT};
 use super::repository::Repository;
 use super::steps::{Disk, Host};
 use crate::api::control_server::Control;
@@ -149,6 +149,7 @@ impl Swarm {
         &mut self,
         method: impl AsyncFnOnce(&ControlService) -> Result<Response<T>, Status>,
     ) -> Result<T, String> {
+        self.world.give_control_the_inventory();
         let response = method(&self.world.control).now_or_never().unwrap();
         self.world.view = self.world.store.view();
         response.map(Response::into_inner).map_err(|status| status.message().to_owned())
@@ -198,19 +199,14 @@ impl Swarm {
         self.running_tasks(node).iter().any(|task| task.volume_names(None).contains(volume))
     }
 
-    pub(super) fn has_affinity(&self, task: &Task) -> bool {
-        self.world.view.services().get(&task.service_id).is_some_and(|service| service.spec.volume_affinity)
-    }
-
-    /// Saves the disks and the swarm's state, and lets the tasks write for a probe period. Those without affinity write only when they
-    /// start, because skep does not follow their data in between.
+    /// Saves the disks and the swarm's state, and lets the tasks write for a probe period.
     pub(super) fn work(&mut self, oracle: &mut Oracle) {
         self.states.push((self.world.view.clone(), oracle.slots.clone()));
         for node in self.nodes_up() {
             let host = self.host(&node);
             host.images.push(host.disk.clone());
             for task in self.running_tasks(&node) {
-                if self.has_affinity(&task) {
+                if task.job_iteration.is_none() {
                     self.write(oracle, &task);
                 }
             }
@@ -238,28 +234,27 @@ impl Swarm {
                 self.elapsed += PROBE_ROUND;
             }
             self.probe();
-            self.note_warnings(oracle);
             match wake_ns - self.world.now_ns() {
                 _ if self.world.view.version() != version || reports.borrow_and_update().has_changed() => {
                     self.world.pass(SECOND / 100)
                 }
                 wait_ns @ ..=TIMEOUT_NS => self.world.pass(wait_ns.max(1)),
-                _ => {
-                    for detail in std::mem::take(&mut oracle.unwarned).into_values() {
-                        oracle.violate(Invariant::NoSilentStartOnOtherData, detail);
-                    }
-                    return;
-                }
+                _ => return self.check_waits(oracle),
             }
         }
         oracle.violate(Invariant::SwarmSettles, format!("still busy after {ROUNDS_MAX} rounds"));
     }
 
-    /// A task that has started away from its data must have a warning of its own.
-    fn note_warnings(&self, oracle: &mut Oracle) {
-        let (view, count) = (&self.world.view, oracle.unwarned.len());
-        oracle.unwarned.retain(|id, _| view.tasks().get(id.as_str()).is_none_or(|task| task.volume_warning.is_empty()));
-        oracle.successes.extend(std::iter::repeat_n(WARNED_START, count - oracle.unwarned.len()));
+    /// Every task that does not run says why.
+    fn check_waits(&self, oracle: &mut Oracle) {
+        let view = &self.world.view;
+        for task in view.unassigned_tasks().filter(|task| task.is_desired_to_run()) {
+            match view.tasks_of_service(&task.service_id).any(|it| it.is_desired_to_run() && !it.status.err.is_empty())
+            {
+                true => oracle.successes.push(WAIT),
+                false => oracle.violate(Invariant::WaitHasReason, task.slot_name()),
+            }
+        }
     }
 
     /// Returns when a reconciler has to run again.
@@ -301,23 +296,20 @@ impl Swarm {
     }
 
     fn judge_start(&mut self, oracle: &mut Oracle, task: &Task) {
-        let (node, warning) = (task.node_id.as_str(), &task.volume_warning);
+        let node = task.node_id.as_str();
         self.judge_first_start(oracle, task);
         if task.job_iteration.is_some() {
             return;
         }
         for name in task.volume_names(None) {
             let found = &self.hosts[node].disk[&name].files;
-            oracle.note(format!("{} starts on {node} with {name} {:?} {warning}", task.slot_name(), found.writes));
+            oracle.note(format!("{} starts on {node} with {name}  {:?}", task.slot_name(), found.writes));
             let slot = Slot::new(&self.location(node, &name), &task.service_annotations.name, task.slot);
-            oracle.check_start(&task.id, &slot, found, !warning.is_empty());
-            if warning.starts_with("started although") {
-                oracle.accept_loss(&self.location(node, &name), &[]);
-            }
+            oracle.check_start(&slot, found);
             let is_twin = |other: &Arc<Task>| {
                 other.id != task.id && other.slot_name() == task.slot_name() && other.volume_names(None).contains(&name)
             };
-            if self.has_affinity(task) && self.running_tasks(node).iter().any(is_twin) {
+            if self.running_tasks(node).iter().any(is_twin) {
                 oracle.violate(Invariant::OneWriterPerSlot, format!("{slot:?}"));
             }
         }
@@ -341,13 +333,13 @@ impl Swarm {
 
     /// Has the nodes report their volumes now, as a plan does.
     pub(super) fn refresh_inventory(&mut self) {
-        self.world.inventory.refresh(self.world.store.as_ref()).now_or_never();
+        self.world.inventory.refresh(self.world.store.as_ref(), Vec::new()).now_or_never();
         self.collect_reports();
     }
 
     fn collect_reports(&mut self) {
         for mut request in self.collector.plan(&self.world.view, self.elapsed) {
-            let report = self.report_volumes(&request.node_id, request.kept.take());
+            let report = self.report_volumes(&request.node_id, request.message.kept.take());
             self.collector.finish(request, report);
         }
     }

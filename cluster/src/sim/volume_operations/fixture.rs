@@ -14,7 +14,7 @@ use crate::api::*;
 use crate::catalog::{self, BackupRequest, Snapshot};
 use crate::control::ControlService;
 use crate::model::{Cluster, ServiceSpec};
-use crate::sim::volumes::stateful;
+use crate::sim::volumes::separate;
 use crate::sim::{SECOND, World};
 use crate::store::{Store, update};
 use crate::volumes::backup_health;
@@ -74,7 +74,7 @@ pub(super) fn policy(volume: &str, schedule: &str) -> BackupPolicy {
 
 /// A service that mounts these volumes, with a daily backup policy for `data`.
 pub(super) fn database(replicas: u64, volumes: &[&str]) -> ServiceSpec {
-    let mut spec = ServiceSpec { backups: vec![policy("data", DAILY)], ..stateful(replicas) };
+    let mut spec = ServiceSpec { backups: vec![policy("data", DAILY)], ..separate(replicas) };
     let data = spec.task.container.mounts[0].clone();
     let mount = |name: &&str| Mount { source: (*name).into(), target: format!("/{name}"), ..data.clone() };
     spec.task.container.mounts = volumes.iter().map(mount).collect();

@@ -40,9 +40,7 @@ pub(super) fn explanation(step: &Step, has_pushed: bool, skep: &Outcome, docker:
         (_, 1, 1) if creates => "a service that cannot be created or started",
         (_, 1, _) if creates && differing.iter().any(is_resumed_only_by_docker) => "a paused container",
         ("start", 1, 0) if step.arguments.iter().any(lacks_containers) => "`start SERVICE`",
-        ("scale" | "run", ..) if only_objects_differ && differing.is_empty() => {
-            "anonymous volumes of a container that `scale` or `run` recreates"
-        }
+        _ if only_objects_differ && differing.is_empty() => "anonymous volumes",
         _ if has_pushed && only_objects_differ && differing.iter().any(is_recreated_only_by_docker) => {
             "the manifest of a built image"
         }

@@ -159,7 +159,7 @@ const LAYERS: [(&str, &str); 4] = [
     ("cli/worker", "agent_lock installation ports convert images volume_data proxy executor"),
     (
         "cli/engine",
-        "time host filters mount release reconnect engine agent client convert advertised firewall host_checks blobs logins log_details volumes \
+        "time host filters mount release reconnect engine agent client previous_release convert advertised firewall host_checks blobs logins log_details volumes \
          networks images streams containers volume_data usage info nodes services compose maintenance+usage_history swarm_volumes proxy stacks swarm events migrate uninstall reexec",
     ),
 ];

@@ -6,7 +6,6 @@ use skep_tests::api::finish;
 use skep_tests::{Finished, Lab, swarm};
 
 use super::Project;
-use crate::volume_moves::{assert_warns, wait_output};
 
 const FILE: &str = "services:
   db:
@@ -52,11 +51,12 @@ fn stack_deploy_of_stack_config_output_names_volumes_after_the_target_stack() {
     }
     swarm::wait_running(project.node, "prod_db", 1);
     project.run(&["exec", &swarm::container_of(project.node, "prod_db"), "touch", "/data/row"]).ok();
-    deploy_output(&project, "compose config", "prod").fails_saying(0, &["`name: prod_data`"]);
+    let refusal = ["/data has its files in prod_data", "`name: prod_data`"];
+    deploy_output(&project, "compose config", "prod").fails_saying(1, &refusal);
 }
 
 #[test]
-fn stack_deploy_warns_of_volumes_named_after_project_directory() {
+fn stack_deploy_refuses_to_leave_volumes_named_after_project_directory() {
     let lab = Lab::new(1).unwrap();
     let project = start(&lab);
     // `compose config` prints the same names as `stack config` of 0.2.0.
@@ -66,18 +66,16 @@ fn stack_deploy_warns_of_volumes_named_after_project_directory() {
         project.run(&["exec", &swarm::container_of(project.node, "prod_db"), program, "/data/row"]).ok()
     };
     exec("touch");
-    let warning = ["volume prod_data starts empty", "`name: app_data`"];
+    let refusal = ["/data has its files in app_data, and would get prod_data instead", "`name: app_data`"];
     let plan = || project.run(&["stack", "deploy", "--plan", "-c", "compose.yaml", "prod"]);
-    assert_warns(&plan(), &warning);
-    project.run(&["stack", "rm", "--detach=false", "prod"]).ok();
-    assert_warns(&plan(), &warning);
-    let deploy = || deploy_output(&project, "stack config -c compose.yaml", "prod");
-    assert_warns(&deploy(), &warning);
-    wait_output(project.node, "status", warning[0]);
+    plan().fails_saying(1, &refusal);
+    deploy_output(&project, "stack config -c compose.yaml", "prod").fails_saying(1, &refusal);
 
     project.file("compose.yaml", &FILE.replace("data: {}", "data: {name: app_data}"));
     project.run(&["stack", "deploy", "--detach=false", "-c", "compose.yaml", "prod"]).ok();
     assert_eq!(exec("ls"), "/data/row");
-    project.file("compose.yaml", &FILE.replace("'data:/data'", "'/srv:/data'"));
-    assert_warns(&plan(), &["prod_db mounts /srv at /data instead of app_data, whose data is not moved"]);
+    let empty = project.directory.join("empty");
+    std::fs::create_dir(&empty).unwrap();
+    project.file("compose.yaml", &FILE.replace("'data:/data'", &format!("'{}:/data'", empty.display())));
+    plan().fails_saying(1, &["/data has its files in app_data"]);
 }

@@ -147,7 +147,7 @@ volumes: {{db: , app: }}"
 }
 
 #[test]
-fn compose_down_keeps_inherited_volumes_and_those_that_have_become_external() {
+fn compose_down_removes_anonymous_volumes_and_keeps_those_that_have_become_external() {
     let lab = Lab::new(1).unwrap();
     let text = format!("services: {{db: {{{IDLE}, volumes: ['data:/data', /anonymous]}}}}\nvolumes: {{data: }}");
     let project = Project::written(&lab, "owned", &text);
@@ -162,7 +162,7 @@ fn compose_down_keeps_inherited_volumes_and_those_that_have_become_external() {
     project.file("compose.yaml", &text.replace("{data: }", "{data: {external: true, name: owned_data}}"));
     let elsewhere = Project { directory: lab.directory().to_owned(), ..project };
     elsewhere.line("compose -p owned down -v");
-    assert_eq!([elsewhere.states(), elsewhere.line("volume ls -q")], [String::new(), volumes]);
+    assert_eq!([elsewhere.states(), elsewhere.line("volume ls -q")], ["", "owned_data"]);
 }
 
 #[test]

@@ -136,6 +136,9 @@ fn merge_volume_settings(spec: &mut ServiceSpec, docker_spec: &docker::ServiceSp
     if let Some(affinity_enabled) = docker_spec.volume_affinity {
         (spec.volume_affinity, spec.no_volume_affinity) = (affinity_enabled, !affinity_enabled);
     }
+    if let Some(is_single) = docker_spec.task_template.single {
+        spec.no_single = !is_single;
+    }
     match docker_spec.volume_on_drain.as_deref() {
         None => {}
         Some(action @ ("" | "stay" | "move")) => spec.move_volumes_on_drain = action == "move",

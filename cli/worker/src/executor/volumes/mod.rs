@@ -7,6 +7,8 @@ pub(super) mod own_disk;
 pub(super) mod probe;
 mod report;
 mod steps;
+mod storage;
+pub(super) mod task_data;
 mod transfer;
 mod verify;
 
@@ -19,7 +21,7 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use skep_base::error::{Error, chain_of};
 use skep_cluster::api::{CheckReport, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
-use skep_cluster::executor::{Duplex, ExecutorError, FoundVolume, KeptVolumes, VolumeHost, VolumeSource};
+use skep_cluster::executor::{Duplex, ExecutorError, FoundVolume, ReportVolumesRequest, VolumeHost, VolumeSource};
 use skep_runtime::OperationEnd;
 use skep_volumes::{Access, Pass, Progress};
 use tokio_util::sync::CancellationToken;
@@ -280,11 +282,13 @@ impl VolumeHost for NodeVolumes {
             .await
     }
 
-    async fn report_volumes(&self, kept: Option<KeptVolumes>) -> Result<BTreeMap<String, FoundVolume>, ExecutorError> {
+    async fn report_volumes(
+        &self,
+        request: ReportVolumesRequest,
+    ) -> Result<BTreeMap<String, FoundVolume>, ExecutorError> {
         let state = Arc::clone(&self.machine);
-        let report = move || {
-            state.run_if_still_in_swarm(|| report::report(&state.runtime, kept.as_ref()).map_err(to_step_error))
-        };
+        let report =
+            move || state.run_if_still_in_swarm(|| report::report(&state.runtime, &request).map_err(to_step_error));
         run_on_own_thread(report).await
     }
 }

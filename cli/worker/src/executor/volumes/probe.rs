@@ -1,17 +1,22 @@
 //! Compares this node's volumes with what the swarm expects, before a task starts and for the leader's probes.
 
 use std::fs;
+use std::path::Path;
 
 use jiff::Timestamp;
 use skep_base::error::{Error, Result, chain_of};
 use skep_base::host::hostname;
-use skep_cluster::api::{DataFinding, DataProbeResult, DataProblem, VolumeProbe, VolumeStep, VolumeStepResult};
+use skep_cluster::api::{
+    DataExpectation, DataFinding, DataProbeResult, DataProblem, DataRule, Storage, VolumeProbe, VolumeStep,
+    VolumeStepResult,
+};
 use skep_cluster::data_guard::{self, LocalData};
 use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{Task, TaskCause};
+use skep_cluster::model::{Task, TaskCause, bound_device, is_directory};
 use skep_runtime::config::{ContainerConfig, MountType};
 use skep_runtime::{Runtime, Volume};
 
+use super::storage::{Disks, has_entries};
 use crate::volume_data::identity;
 use crate::volume_data::marks::Mark;
 
@@ -33,6 +38,8 @@ pub(super) fn run(runtime: &Runtime, volume_step: &VolumeStep) -> Result<VolumeS
 fn probe_volume(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
     if let Some(volume) = find_volume(runtime, name)? {
         Mark::KeptFor.write_or_log(&volume, &request.kept_for);
+        let is_superseded = request.expected.as_ref().is_some_and(|expected| expected.is_superseded);
+        Mark::Superseded.write_or_log(&volume, if is_superseded { "yes" } else { "" });
     }
     // If checking the volume fails, retry without incrementing its generation counter. The increment needs a disk write, and a node with a
     // full disk must still be able to report which data it has.
@@ -105,6 +112,9 @@ pub(in crate::executor) fn record_files_after_exit(runtime: &Runtime, mount: &Mo
 /// Checks whether the local volume holds the data that the swarm expects in `request`. If the check changes the volume's data ID or
 /// generation, the change is written to disk before this returns.
 fn examine(runtime: &Runtime, name: &str, request: &VolumeProbe) -> Result<DataFinding> {
+    if is_directory(name) {
+        return examine_directory(runtime, Path::new(name), &request.expected.clone().unwrap_or_default());
+    }
     let Some(initial_data) = read_local_data(runtime, name)? else {
         return Ok(DataFinding { identity: None, problem: DataProblem::Missing.into() });
     };
@@ -141,32 +151,62 @@ fn read_local_data(runtime: &Runtime, name: &str) -> Result<Option<LocalData>> {
         return Ok(Some(LocalData::new(identity, false)));
     }
     let has_files = has_files(&volume)?;
-    let has_lost_files =
-        !has_files && Mark::HasFiles.read(&volume)? == identity.id && !was_emptied_by_container(runtime, &volume)?;
+    let is_mounted = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
+    let has_lost_files = !has_files
+        && Mark::HasFiles.read(&volume)? == identity.id
+        && !was_emptied_by_container(runtime, &volume.mountpoint, is_mounted)?;
     if !has_lost_files {
         Mark::HasFiles.write_or_log(&volume, if has_files { &identity.id } else { "" });
     }
     Ok(Some(LocalData::new(identity, has_lost_files)))
 }
 
-pub(super) fn has_files(volume: &Volume) -> Result<bool> {
-    match fs::read_dir(&volume.mountpoint) {
-        Ok(mut entries) => Ok(entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found"))),
+fn has_files(volume: &Volume) -> Result<bool> {
+    match has_entries(&volume.mountpoint) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(Error::file("read", &volume.mountpoint)(error)),
+        result => result.map_err(Error::file("read", &volume.mountpoint)),
     }
 }
 
-/// Whether the volume's directory last changed during the life of a container that mounts it. A program may legitimately empty its volume,
+/// Whether an empty volume had files that vanished while no container ran on it, or may have.
+pub(super) fn has_lost_files(runtime: &Runtime, name: &str) -> bool {
+    read_local_data(runtime, name).map_or(true, |data| data.is_some_and(|data| data.is_emptied))
+}
+
+/// Checks that a host directory that has had files still has some. Any files will do, because administrators replace directories by hand.
+fn examine_directory(runtime: &Runtime, path: &Path, expected: &DataExpectation) -> Result<DataFinding> {
+    let found = Disks::read()?.describe_path(path);
+    let is_mounted = |kind: &MountType| match kind {
+        MountType::Bind { source, .. } => source == path,
+        MountType::Volume { options, .. } => {
+            bound_device(options).is_some_and(|directory| Path::new(directory) == path)
+        }
+        MountType::Image { .. } | MountType::Tmpfs { .. } => false,
+    };
+    let is_fine = found.has_files
+        || found.storage() != Storage::Local
+        || expected.identity.is_none()
+        || expected.rule() != DataRule::Require
+        || was_emptied_by_container(runtime, path, is_mounted)?;
+    let problem = match (is_fine, found.is_missing) {
+        (true, _) => DataProblem::None,
+        (false, true) => DataProblem::Missing,
+        (false, false) => DataProblem::Emptied,
+    };
+    Ok(DataFinding { identity: found.identity, problem: problem.into() })
+}
+
+/// Whether a directory last changed during the life of a container that mounts it. A program may legitimately empty its volume,
 /// for example by draining a queue or removing a socket.
-fn was_emptied_by_container(runtime: &Runtime, volume: &Volume) -> Result<bool> {
-    let mtime_result = fs::metadata(&volume.mountpoint).and_then(|metadata| metadata.modified());
+fn was_emptied_by_container(
+    runtime: &Runtime,
+    directory: &Path,
+    is_mounted: impl Fn(&MountType) -> bool,
+) -> Result<bool> {
+    let mtime_result = fs::metadata(directory).and_then(|metadata| metadata.modified());
     let Some(modified_at) = mtime_result.ok().and_then(|time| Timestamp::try_from(time).ok()) else { return Ok(false) };
-    let is_this_volume = |kind: &MountType| matches!(kind, MountType::Volume { name, .. } if *name == volume.name);
-    let mut mounting_containers = runtime
-        .list(true)?
-        .into_iter()
-        .filter(|summary| summary.mounts.iter().any(|mount| is_this_volume(&mount.kind)));
+    let mut mounting_containers =
+        runtime.list(true)?.into_iter().filter(|summary| summary.mounts.iter().any(|mount| is_mounted(&mount.kind)));
     Ok(mounting_containers.any(|container| {
         let state = &container.state;
         // After a reboot or the loss of the shim, `finished_at` is only the time at which the end was noticed.

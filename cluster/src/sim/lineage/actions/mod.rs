@@ -116,7 +116,6 @@ impl Operator {
         }
         self.oracle.log.push(format!("{:3}. swarm {}: {name}", self.performed, self.swarm.index));
         self.swarm.work(&mut self.oracle);
-        self.swarm.check_image_volumes(&mut self.oracle);
         match perform(self) {
             Ok(()) => self.oracle.successes.push(name),
             Err(error) => self.oracle.note(format!("not done: {error}")),

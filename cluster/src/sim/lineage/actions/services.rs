@@ -7,9 +7,9 @@ use super::{Operator, Outcome};
 use crate::api::control_server::Control;
 use crate::api::{BackupPolicy, CreateServiceRequest};
 use crate::model::{Mode, Mount, ReplicatedJob, Service, ServiceSpec, UpdateConfig, UpdateOrder};
-use crate::sim::lineage::steps::IMAGE_WITH_VOLUME;
+use crate::sim::lineage::oracle::REFUSAL;
 use crate::sim::scale;
-use crate::sim::volumes::stateful;
+use crate::sim::volumes::{labelled, stateful};
 
 const APPLICATIONS: [char; 3] = ['a', 'b', 'c'];
 /// Services often have the same volume names.
@@ -33,15 +33,21 @@ impl Operator {
     pub(super) fn deploy(&mut self, spec: ServiceSpec) -> Outcome {
         let mounts = spec.task.container.mounts.iter().map(|mount| &mount.source).collect_vec();
         self.oracle.note(format!(
-            "deploy {}: {:?}, {mounts:?}, affinity {}, {} policies, {:?}",
+            "deploy {}: {:?}, {mounts:?}, {:?}, {} policies, {:?}",
             spec.annotations.name,
             spec.mode,
-            spec.volume_affinity,
+            spec.annotations.labels,
             spec.backups.len(),
             spec.task.placement.constraints
         ));
         let request = Request::new(CreateServiceRequest { spec: Some(spec.into()) });
-        self.swarm.call(async |control| Control::create_service(control, request).await).map(drop)
+        self.swarm.refresh_inventory();
+        let result = self.swarm.call(async |control| Control::create_service(control, request).await);
+        self.count_refusal(result.map(drop))
+    }
+
+    fn count_refusal(&mut self, result: Outcome) -> Outcome {
+        result.inspect_err(|_| self.oracle.successes.push(REFUSAL))
     }
 
     pub(super) fn create(&mut self) -> Outcome {
@@ -50,14 +56,14 @@ impl Operator {
         let is_free = |letter: &char| specs.iter().all(|spec| !spec.annotations.name.starts_with(*letter));
         let mut spec = stateful(self.choices.pick([1, 1, 2])?);
         spec.annotations.name = APPLICATIONS.into_iter().find(is_free).ok_or("enough services")?.to_string();
-        spec.volume_affinity = !self.choices.one_in(6);
-        if spec.volume_affinity && !self.choices.one_in(4) {
+        // Some operators have met the refusal of several replicas before.
+        if self.choices.one_in(2) {
+            spec = labelled("separate", spec);
+        }
+        if !self.choices.one_in(4) {
             spec.backups.push(BackupPolicy { schedule: "0 1 * * *".into(), ..self.pick_policy() });
         }
         set_mounts(&mut spec, self.choices.pick(MOUNTS)?);
-        if self.choices.one_in(6) {
-            IMAGE_WITH_VOLUME.0.clone_into(&mut spec.task.container.image);
-        }
         // Without this, a service takes the only existing volume of its name, and shares it.
         if self.choices.one_in(2) {
             let copies = self.swarm.world.view.copies_of_volume(&spec.task.container.mounts[0].source);
@@ -71,7 +77,7 @@ impl Operator {
     pub(super) fn run_job(&mut self) -> Outcome {
         let mut spec = stateful(1);
         spec.task.container.mounts = vec![self.choices.pick(self.services())?.spec.task.container.mounts[0].clone()];
-        (spec.annotations.name, spec.volume_affinity) = ("job".to_owned(), false);
+        "job".clone_into(&mut spec.annotations.name);
         spec.mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent: 1, total_completions: 1 });
         self.deploy(spec)?;
         self.settle();
@@ -108,7 +114,9 @@ impl Operator {
     fn change_service(&mut self, description: String, change: impl Fn(&mut ServiceSpec)) -> Outcome {
         let service = self.choices.pick(self.services())?;
         self.oracle.note(format!("{}: {description}", service.name()));
-        self.swarm.world.update_service(&service.id, change).map_err(|status| status.to_string())
+        self.swarm.refresh_inventory();
+        let result = self.swarm.world.update_service(&service.id, change);
+        self.count_refusal(result.map_err(|status| status.to_string()))
     }
 
     pub(super) fn scale(&mut self) -> Outcome {
@@ -136,6 +144,7 @@ impl Operator {
         let service =
             self.choices.pick(self.services().into_iter().filter(|service| service.previous_spec.is_some()))?;
         self.oracle.note(service.name().to_owned());
+        self.swarm.refresh_inventory();
         self.swarm.world.roll_back_service(&service.id).map_err(|status| status.to_string())
     }
 }

@@ -1,0 +1,196 @@
+//! Refuses a change of services that would split their data, give it a second writer, or hide it from them.
+//!
+//! Each rule judges only what the change introduces, so a service that runs today can always be updated.
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
+use skep_common::duration::SECOND_NS;
+use skep_common::mount_point::same_place;
+use skep_common::names::image_volume_name;
+
+use super::Inventory;
+use super::locations::{DataMap, Location};
+use super::sharing::Sharing;
+use crate::api::MountType;
+use crate::model::one_off::is_one_off;
+use crate::model::{DataLabel, DataSource, Mount, Service, Task, source_name};
+use crate::store::View;
+use crate::store::releases::STACK_LABEL;
+
+/// Docker's clients create a stack's services one by one. Those that are created within this time belong to one deploy.
+const ONE_DEPLOY_NS: i64 = 5 * SECOND_NS;
+
+/// A change of one or more services.
+pub(crate) struct Admission<'a> {
+    before: DataMap<'a>,
+    after: DataMap<'a>,
+    /// The IDs of all services of the deploy, if the change is one.
+    deploy: Option<&'a BTreeSet<String>>,
+    now_ns: i64,
+}
+
+impl<'a> Admission<'a> {
+    pub(crate) fn new(
+        views: [&'a View; 2],
+        inventory: &'a Inventory,
+        deploy: Option<&'a BTreeSet<String>>,
+        now_ns: i64,
+    ) -> Self {
+        let [before, after] = views.map(|view| DataMap::new(view, inventory));
+        Self { before, after, deploy, now_ns }
+    }
+
+    /// Why a service must not get its new spec, with the ways on; `None` if it may.
+    pub(crate) fn refusal(&self, service_id: &str) -> Option<String> {
+        let service = self.after.view.services().get(service_id).filter(|it| !it.pending_delete)?;
+        let old = self.before.view.services().get(service_id).map(AsRef::as_ref);
+        if is_one_off(&service.spec.annotations) || service.ignores_data() {
+            return None;
+        }
+        let refuse_source = |source: &DataSource<'_>| {
+            let locations = self.after.locations(&source.name);
+            (self.after.sharing(service, source, &locations) == Sharing::One).then_some(())?;
+            self.several_writers(old, service, source, &locations)
+                .or_else(|| self.no_common_node(old, service, &source.name))
+        };
+        let sources = if service.spec.mode.is_global() { Vec::new() } else { service.data_sources(1, None) };
+        (old.and_then(|old| self.hidden_data(old, service)))
+            .or_else(|| self.second_writer(old, service))
+            .or_else(|| sources.iter().find_map(refuse_source))
+    }
+
+    /// A database's replicas rely on getting a copy each, and a web server's on sharing one.
+    fn several_writers(
+        &self,
+        old: Option<&Service>,
+        service: &Service,
+        source: &DataSource<'_>,
+        locations: &[Location<'_>],
+    ) -> Option<String> {
+        let name = &source.name;
+        let has_several = |it: &Service| {
+            let writes = |slot| it.data_sources(slot, None).iter().any(|it| it.is_writable && it.name == *name);
+            it.most_replicas() > 1 && writes(1) && writes(2)
+        };
+        let has_shared = |it: &Location<'_>| it.slots.iter().filter(|(user, _)| *user == service.name()).count() > 1;
+        let is_new = has_several(service) && !old.is_some_and(has_several) && !locations.iter().any(has_shared);
+        let filters = self
+            .after
+            .partners(service, name)
+            .into_iter()
+            .chain([service])
+            .map(|it| it.spec.task.constraint_filter())
+            .collect_vec();
+        let mut nodes =
+            self.after.view.nodes().values().filter(|node| node.may_take_tasks() && filters.iter().all(|it| it(node)));
+        (is_new && self.after.label_of(source).is_none() && nodes.nth(1).is_some()).then(|| {
+            format!(
+                "several replicas of {} would write to volume {name}, and skep cannot tell whether they need the same files. Add one of these \
+                 labels to the service (`--label`, or `deploy.labels`) or to the volume (`labels`): skep.data=shared (one copy, with all replicas \
+                 on its node, as for uploads), skep.data=separate (a copy on each node, as for a database cluster), or skep.data=disposable (a cache)",
+                service.name()
+            )
+        })
+    }
+
+    fn no_common_node(&self, old: Option<&Service>, service: &Service, name: &str) -> Option<String> {
+        let allowed_nodes = |it: &Service| {
+            let is_allowed = it.spec.task.constraint_filter();
+            BTreeSet::from_iter(self.after.view.nodes().values().filter(|node| is_allowed(node)).map(|node| &node.id))
+        };
+        let is_unchanged = |old: &Service| {
+            old.spec.task.placement.constraints == service.spec.task.placement.constraints
+                && old.data_sources(1, None).iter().any(|it| it.name == name)
+        };
+        // A service that fits no node waits for a node or a label, and may then fit with the others.
+        let group = self
+            .after
+            .partners(service, name)
+            .into_iter()
+            .chain([service])
+            .filter(|it| !allowed_nodes(it).is_empty())
+            .collect_vec();
+        let common_nodes = group.iter().map(|it| allowed_nodes(it)).reduce(|one, other| &one & &other)?;
+        (common_nodes.is_empty() && !old.is_some_and(is_unchanged)).then(|| {
+            format!(
+                "{} mount volume {name}, but their constraints allow no node that they can share it on. Change the constraints, or give each \
+                 a volume of its own, or add the label skep.data=separate to the volume if each node is meant to have its own copy",
+                group.iter().map(|it| it.name()).sorted().join(" and ")
+            )
+        })
+    }
+
+    /// Finds the service that `service` seems to replace, and that still writes to the same files.
+    fn second_writer(&self, old: Option<&Service>, service: &Service) -> Option<String> {
+        let view = self.after.view;
+        service.written_mounts(&service.spec.task).next().filter(|_| !service.spec.mode.is_job())?;
+        let mut others =
+            view.services().values().filter(|it| it.id != service.id && !it.pending_delete && !it.spec.mode.is_job());
+        others.find_map(|other| {
+            let (task, mount) = view.find_contested_mount(other, service)?;
+            let has_shared = old.is_some_and(|old| old.find_rival_mount(mount).is_some());
+            let is_meant = || {
+                let source = service.data_sources(1, None).into_iter().find(|it| Some(it.name.as_str()) == source_name(mount).as_deref());
+                source.is_some_and(|it| self.after.label_of(&it) == Some(DataLabel::Shared))
+            };
+            (!has_shared && self.replaces(service, other, task, mount) && !is_meant()).then(|| {
+                format!(
+                    "service {} still writes to {}, so {} would be a second writer. If it replaces that service, remove that (`stack deploy \
+                     --prune`, or `service rm`). If both are meant to write, add the label skep.data=shared to the volume or to {2}",
+                    other.name(),
+                    mount.source,
+                    service.name()
+                )
+            })
+        })
+    }
+
+    fn replaces(&self, service: &Service, other: &Service, task: &Task, mount: &Mount) -> bool {
+        let stack_of = |it: &Service| it.spec.annotations.labels.get(STACK_LABEL).cloned();
+        let is_same_stack = stack_of(service).is_some() && stack_of(service) == stack_of(other);
+        let (new, earlier) = (&service.spec.task, &other.spec.task);
+        let is_same_program = (new.image_name(), &new.container.command, &new.container.args)
+            == (earlier.image_name(), &earlier.container.command, &earlier.container.args);
+        let is_exclusive = new.single || task.mounted_data().is_some_and(|data| data.declared.contains(&mount.target));
+        match self.deploy {
+            Some(ids) if is_same_stack || ids.contains(other.id.as_str()) => !ids.contains(other.id.as_str()),
+            _ if is_same_stack && self.now_ns - other.meta.created_at_ns < ONE_DEPLOY_NS => false,
+            _ => is_same_program && (is_exclusive || is_same_stack && new.container.env == earlier.container.env),
+        }
+    }
+
+    /// Finds a path that has files, and whose new source has none.
+    fn hidden_data(&self, old: &Service, service: &Service) -> Option<String> {
+        let mounts = &service.spec.task.container.mounts;
+        if *mounts == old.spec.task.container.mounts {
+            return None;
+        }
+        let has_files = |name: &str| {
+            self.before.is_on_shared_storage(name)
+                || self.before.locations(name).iter().any(|it| it.may_have_files && !it.is_outdated)
+        };
+        let slots = self.before.slots_of(old).into_iter().chain([1]).unique();
+        slots.flat_map(|slot| old.data_sources(slot, None).into_iter().map(move |source| (slot, source))).find_map(|(slot, source)| {
+            let is_at_path = |it: &&Mount| same_place(&it.target, source.target) || image_volume_name(&format!("{}.{slot}", old.name()), &it.target) == source.name;
+            let mount = mounts.iter().find(is_at_path).filter(|it| service.data_label(Some(it)) != Some(DataLabel::Disposable))?;
+            let new_name = source_name(mount).and_then(|name| service.expand_source(name, slot, None));
+            let is_empty = match &new_name {
+                Some(name) => *name != source.name && !has_files(name),
+                // The files on another server cannot be seen from here. An anonymous volume is the replica's, as before.
+                None => mount.r#type() == MountType::Tmpfs || mount.source.is_empty() && !old.image_volume_names(slot).any(|(it, _)| it == source.name),
+            };
+            let has_run = self.before.view.tasks_of_service(&old.id).any(|it| it.has_started()) || self.before.locations(&source.name).iter().any(|it| it.is_used_by(old));
+            (source.is_writable && is_empty && has_run && has_files(&source.name)).then(|| {
+                format!(
+                    "{} has its files in {}, and would get {} instead, which is empty. To keep the data, mount {1} there (`name: {1}` on a \
+                     stack's volume), or copy it first. To start empty, run `skep service rm {}` first, which leaves the files in {1}",
+                    mount.target,
+                    source.name,
+                    new_name.as_deref().unwrap_or("a temporary mount"),
+                    service.name()
+                )
+            })
+        })
+    }
+}

@@ -1,0 +1,204 @@
+//! With plain commands, a service keeps its directories, the volumes of its image and its host name, and gets no second writer.
+
+use std::fs;
+
+use skep_tests::api::Api;
+use skep_tests::volumes::{names, path};
+use skep_tests::{Lab, Node, swarm, wait_until};
+
+use crate::volume_inventory::{deploy, wait_no_problems};
+use crate::volume_moves::{LIMIT, skep, wait_output};
+
+const QUICK: &str = "--init --no-resolve-image --update-monitor 200ms";
+
+/// Makes an image on every node. It declares the `VOLUME` at `volume`, after `script` has made its files.
+fn commit(lab: &Lab, image: &str, volume: &str, script: &str) {
+    for node in &lab.nodes {
+        node.skep(&["run", "--name", "base", "--network", "none", "busybox", "sh", "-c", script]).ok();
+        node.skep(&["commit", "--change", &format!("VOLUME {volume}"), "base", image]).ok();
+        skep(node, "rm base").ok();
+    }
+}
+
+/// Runs a script in the only task of a service, and returns its node and output.
+#[track_caller]
+fn run_in(lab: &Lab, service: &str, script: &str) -> (String, String) {
+    let name = swarm::wait_running(lab.node(1), service, 1).remove(0).node;
+    let node = lab.nodes.iter().find(|node| node.name == name).unwrap();
+    (name, node.skep(&["exec", &swarm::container_of(node, service), "sh", "-c", script]).ok())
+}
+
+/// Runs `create` while only node2 takes tasks.
+fn on_second_node(manager: &Node, service: &str, create: impl FnOnce()) {
+    skep(manager, "node update --availability pause node1").ok();
+    create();
+    swarm::wait_running(manager, service, 1);
+    skep(manager, "node update --availability active node1").ok();
+}
+
+fn database_stack(service: &str, image: &str, mount: &str) -> String {
+    format!(
+        "services: {{{service}: {{image: {image}, command: sleep 1000, stop_signal: SIGKILL, volumes: [{mount}], \
+         deploy: {{update_config: {{monitor: 200ms}}}}}}}}\nvolumes: {{data: {{}}, pgdata: {{}}}}\n"
+    )
+}
+
+#[test]
+fn task_stays_with_its_bind_directory_and_waits_if_that_has_lost_its_files() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let (one, two, directory) = (lab.node(1), lab.node(2), lab.directory().join("pg"));
+    let stack = database_stack("db", "busybox", &format!("'{}:/db'", directory.display()));
+    on_second_node(one, "shop_db", || drop(deploy(one, "-d", "shop", &stack).ok()));
+    let (_, host_name) = run_in(&lab, "shop_db", "echo orders >/db/file; hostname");
+    two.partition().unwrap();
+    wait_output(one, "service ps --no-trunc shop_db", "its volumes are on node2");
+    two.heal().unwrap();
+    swarm::wait_status(one, "node2", "Ready");
+    wait_until(LIMIT, "the next task", || {
+        (skep(two, "ps -aq").ok().lines().count() == 2).then_some(()).ok_or(String::new())
+    });
+    skep(one, "service update --force shop_db").ok();
+    assert_eq!(run_in(&lab, "shop_db", "hostname"), ("node2".to_owned(), host_name));
+    skep(one, "node update --availability drain node2").fails_saying(1, &["shop_db.1", "directory"]);
+    skep(one, "node update --availability active node2").ok();
+
+    skep(one, "service scale shop_db=0").ok();
+    wait_until(LIMIT, "no container", || skep(two, "ps -aq").ok().is_empty().then_some(()).ok_or(String::new()));
+    fs::rename(&directory, directory.with_file_name("unmounted")).unwrap();
+    skep(one, "service scale -d shop_db=1").ok();
+    wait_output(one, "service ps --no-trunc shop_db", "was not found on node2");
+    assert!(!directory.exists());
+    fs::rename(directory.with_file_name("unmounted"), &directory).unwrap();
+    assert_eq!(run_in(&lab, "shop_db", "cat /db/file"), ("node2".to_owned(), "orders".to_owned()));
+    wait_no_problems(one);
+}
+
+#[test]
+fn volume_of_an_image_follows_its_replica_and_gets_the_files_of_the_next_image() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let one = lab.node(1);
+    commit(&lab, "app:1", "/app", "mkdir -p /app/lib; echo 1 >/app/code; echo 1 >/app/lib/gone; echo 1 >/app/settings");
+    commit(&lab, "app:2", "/app", "mkdir /app; echo 2 >/app/code; echo 2 >/app/settings");
+    let create = || drop(skep(one, &format!("service create --name app {QUICK} app:1 sleep 1000")).ok());
+    on_second_node(one, "app", create);
+    run_in(&lab, "app", "echo orders >/app/lib/data; echo edited >/app/settings");
+    wait_output(one, "volume ls --all-nodes --format {{.Name}}:{{.Service}}", "app.1.VOLUME-app:app.1");
+    skep(one, "node update --availability drain node2").fails_saying(1, &["app.1", "VOLUME-app"]);
+    skep(one, "node update --availability active node2").ok();
+
+    skep(one, "service update --no-resolve-image --image app:2 app").ok();
+    let files = "cd /app; echo $(cat code settings lib/*)";
+    assert_eq!(run_in(&lab, "app", files), ("node2".to_owned(), "2 edited orders".to_owned()));
+    skep(one, "service update --mount-add src=data,dst=/app app")
+        .fails_saying(1, &["has its files in app.1.VOLUME-app"]);
+    skep(one, "service rm app").ok();
+    create();
+    assert_eq!(run_in(&lab, "app", "cat /app/code /app/lib/data"), ("node2".to_owned(), "1\norders".to_owned()));
+    skep(one, "node update --availability drain --move-volumes node2").ok();
+    assert_eq!(run_in(&lab, "app", "cat /app/lib/data"), ("node1".to_owned(), "orders".to_owned()));
+    wait_no_problems(one);
+}
+
+#[test]
+fn caches_and_unwritten_volumes_of_an_image_do_not_block_a_drain() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let one = lab.node(1);
+    commit(&lab, "web", "/cache", "true");
+    let writes = "touch${IFS}/cache/file;exec${IFS}sleep${IFS}1000";
+    on_second_node(one, "idle", || {
+        for line in [
+            format!("two --replicas 2 web sh -c {writes}"),
+            format!("cache --mount src=cache,dst=/cache,volume-label=skep.data=disposable busybox sh -c {writes}"),
+            "empty --mount src=empty,dst=/data busybox sleep 1000".to_owned(),
+            "reader --replicas 2 --mount type=bind,src=/etc,dst=/host,ro busybox sleep 1000".to_owned(),
+            "idle web sleep 1000".to_owned(),
+        ] {
+            skep(one, &format!("service create {QUICK} --name {line}")).ok();
+        }
+    });
+    skep(one, "node update --availability drain --wait node2").ok();
+    assert_eq!(skep(lab.node(2), "ps -q").ok(), "");
+    wait_no_problems(one);
+}
+
+#[test]
+fn renamed_service_or_volume_is_refused_unless_the_data_is_safe() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let one = lab.node(1);
+    commit(&lab, "database", "/db/data", "mkdir -p /db/data");
+    let run = |flags: &str, service, mount| {
+        deploy(one, &format!("--resolve-image never {flags}"), "shop", &database_stack(service, "database", mount))
+    };
+    on_second_node(one, "shop_db", || drop(run("--atomic", "db", "'data:/db'").ok()));
+    run_in(&lab, "shop_db", "echo orders >/db/data/file");
+    assert!(path(lab.node(2), "shop_data").join("data/file").exists(), "the VOLUME is part of the named mount");
+
+    run("-d", "db", "'pgdata:/db'")
+        .fails_saying(1, &["has its files in shop_data", "`name: shop_data`", "service rm shop_db"]);
+    run("-d", "postgres", "'data:/db'").fails_saying(1, &["shop_db still writes to shop_data", "--prune"]);
+    skep(one, "service scale -d shop_db=2").fails_saying(1, &["skep.data=shared", "skep.data=separate"]);
+    let api = Api::serve(one, "data").unwrap();
+    api.docker(&["service", "scale", "-d", "shop_db=2"]).fails_saying(1, &["skep.data=shared"]);
+    let second = "service create -d --no-resolve-image --name again --mount src=shop_data,dst=/db database sleep 1000";
+    api.docker(&Vec::from_iter(second.split(' '))).fails_saying(1, &["second writer"]);
+
+    run("--atomic --prune", "postgres", "'data:/db'").ok();
+    assert_eq!(run_in(&lab, "shop_postgres", "cat /db/data/file"), ("node2".to_owned(), "orders".to_owned()));
+    assert_eq!([names(one), names(lab.node(2))].concat(), ["shop_data"]);
+}
+
+#[test]
+fn start_first_update_stops_the_old_task_first_at_a_volume_of_the_image() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    commit(&lab, "database", "/data", "true");
+    let script = "mkdir /data/lock || exit 1; trap 'rmdir /data/lock; exit' TERM; sleep 1000 & wait";
+    let line = format!(
+        "service create --name db {QUICK} --update-order start-first --mount src=data,dst=/data database sh -c"
+    );
+    node.skep(&Vec::from_iter(line.split(' ').chain([script]))).ok();
+    skep(node, "service update --env-add A=1 db").ok();
+    assert!(!skep(node, "service ps db").ok().contains("Failed"));
+}
+
+#[test]
+fn one_command_removes_a_dead_manager_and_names_its_data() {
+    let lab = Lab::new(3).unwrap();
+    swarm::form(&lab, 3);
+    let one = lab.node(1);
+    skep(one, &format!("service create --name db {QUICK} --constraint node.hostname==node3 --mount src=data,dst=/db busybox sleep 1000")).ok();
+    lab.node(3).crash().unwrap();
+    swarm::wait_status(one, "node3", "Down");
+    let removed = skep(one, "node rm node3");
+    assert!(removed.code == 0 && removed.stderr.contains("skep volume restore data --target"), "{removed}");
+    wait_output(one, "service ps --no-trunc db", "was on the removed node node3");
+}
+
+#[test]
+fn compose_service_keeps_the_volume_of_its_image_until_down_removes_volumes() {
+    let lab = Lab::new(1).unwrap();
+    let (node, file) = (lab.node(1), lab.directory().join("compose.yaml"));
+    (1..=2).for_each(|version| {
+        commit(&lab, &format!("app:{version}"), "/app", &format!("mkdir /app; echo {version} >/app/code"))
+    });
+    let compose = |line: &str| skep(node, &format!("compose -p shop -f {} {line}", file.display())).ok();
+    let up = |image: &str| {
+        fs::write(&file, format!("services: {{app: {{image: '{image}', command: sleep 1000, stop_signal: SIGKILL}}}}"))
+            .unwrap();
+        compose("up -d");
+        compose("exec app sh -c echo${IFS}$(cat${IFS}/app/*)")
+    };
+    up("app:1");
+    compose("exec app sh -c echo${IFS}orders>/app/data");
+    assert_eq!(up("app:2"), "2 orders");
+    compose("down");
+    assert_eq!(up("app:1"), "1 orders");
+    compose("down");
+    compose("down -v");
+    assert_eq!((names(node), up("app:1")), (Vec::new(), "1".to_owned()));
+}
