@@ -439,7 +439,7 @@ mod tests {
         let serving = Server::builder().add_service(ControlServer::new(control));
         let serving = tokio::spawn(serving.serve_with_incoming(callers));
         let client = Client::connect(&socket).await.unwrap();
-        assert_eq!(client.list_services(ListServicesRequest {}).await.unwrap().services.len(), 140);
+        assert_eq!(client.list_services(ListServicesRequest::default()).await.unwrap().services.len(), 140);
         serving.abort();
     }
 }

@@ -167,7 +167,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`] if the secret or config does not exist.
     pub async fn list_content_versions(&self, kind: BlobKind, name: &str) -> Result<Vec<UsedVersion>> {
         let secret_or_config = self.get_secret_or_config(kind, name).await?;
-        let services = self.client().list_services(ListServicesRequest {}).await?.services;
+        let services = self.client().list_services(ListServicesRequest::default()).await?.services;
         let current_version = secret_or_config.content_version.unwrap_or_default();
         let services_using_version = |number: u64| {
             let uses_version = |service: &&Service| {

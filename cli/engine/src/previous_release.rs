@@ -15,7 +15,7 @@ impl Swarm {
             return Ok(Vec::new());
         }
         let was_default = cluster.spec.is_some_and(|spec| spec.default_volume_affinity);
-        let services = self.client().list_services(ListServicesRequest {}).await?.services;
+        let services = self.client().list_services(ListServicesRequest::default()).await?.services;
         let describe = |stored: skep_cluster::api::Service| {
             let (was_moved, spec) = (stored.pinned_by_operation, Service::from(stored).spec);
             let was_pinned = was_default

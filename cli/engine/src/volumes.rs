@@ -45,7 +45,7 @@ impl PruneVolumes {
 
     fn selects(&self, volume: &Volume, includes_named: bool) -> bool {
         volume.options.is_empty()
-            && (includes_named || volume.anonymous)
+            && (includes_named || volume.anonymous && volume.owner().is_none())
             && self.filters.matches_label_filters(&docker_labels(volume))
     }
 }

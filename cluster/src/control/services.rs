@@ -57,9 +57,15 @@ impl ControlService {
         Ok(CreateServiceResponse { service: self.stored_service(&service_id), warnings })
     }
 
-    pub(super) async fn list_services(&self, _: Request<ListServicesRequest>) -> Result<ListServicesResponse, Error> {
-        let view = self.read_linearizable_view().await?;
-        let services: Vec<_> = view.services().values().filter(|service| !service.pending_delete).collect();
+    pub(super) async fn list_services(
+        &self,
+        request: Request<ListServicesRequest>,
+    ) -> Result<ListServicesResponse, Error> {
+        let (view, stack) = (self.read_linearizable_view().await?, request.into_inner().stack);
+        let is_selected = |it: &Service| {
+            stack.is_empty() || it.spec.annotations.labels.get(crate::store::releases::STACK_LABEL) == Some(&stack)
+        };
+        let services: Vec<_> = view.services().values().filter(|it| !it.pending_delete && is_selected(it)).collect();
         Ok(ListServicesResponse {
             counts: services.iter().map(|service| count_service_tasks(&view, service)).collect(),
             services: services.into_iter().map(|service| without_credentials(service).into()).collect(),

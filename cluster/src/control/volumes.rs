@@ -79,7 +79,10 @@ impl ControlService {
 
     /// Refuses a new or changed service that would endanger data. A dry run judges its changes together, at its end.
     pub(super) fn check_data_rules(&self, view: &View, inventory: &Inventory, service: &Service) -> Result<(), Error> {
-        if self.trial_addresses.is_some() || service.spec.task.container.mounts.is_empty() {
+        let has_mounts = |it: &Service| !it.spec.task.container.mounts.is_empty();
+        if self.trial_addresses.is_some()
+            || !has_mounts(service) && !view.services().get(&service.id).is_some_and(|it| has_mounts(it))
+        {
             return Ok(());
         }
         let (mut changed, now_ns) = (view.clone(), self.env.clock.now_ns());

@@ -14,7 +14,7 @@ use super::locations::{DataMap, Location};
 use super::sharing::Sharing;
 use crate::api::MountType;
 use crate::model::one_off::is_one_off;
-use crate::model::{DataLabel, DataSource, Mount, Service, Task, source_name};
+use crate::model::{DataLabel, DataSource, Mount, Service, Task, is_directory, source_name};
 use crate::store::View;
 use crate::store::releases::STACK_LABEL;
 
@@ -162,35 +162,66 @@ impl<'a> Admission<'a> {
 
     /// Finds a path that has files, and whose new source has none.
     fn hidden_data(&self, old: &Service, service: &Service) -> Option<String> {
-        let mounts = &service.spec.task.container.mounts;
-        if *mounts == old.spec.task.container.mounts {
+        if service.spec.task.container.mounts == old.spec.task.container.mounts {
             return None;
         }
-        let has_files = |name: &str| {
-            self.before.is_on_shared_storage(name)
-                || self.before.locations(name).iter().any(|it| it.may_have_files && !it.is_outdated)
-        };
+        let has_started = self.before.view.tasks_of_service(&old.id).any(|it| it.has_started());
         let slots = self.before.slots_of(old).into_iter().chain([1]).unique();
-        slots.flat_map(|slot| old.data_sources(slot, None).into_iter().map(move |source| (slot, source))).find_map(|(slot, source)| {
-            let is_at_path = |it: &&Mount| same_place(&it.target, source.target) || image_volume_name(&format!("{}.{slot}", old.name()), &it.target) == source.name;
-            let mount = mounts.iter().find(is_at_path).filter(|it| service.data_label(Some(it)) != Some(DataLabel::Disposable))?;
-            let new_name = source_name(mount).and_then(|name| service.expand_source(name, slot, None));
-            let is_empty = match &new_name {
-                Some(name) => *name != source.name && !has_files(name),
-                // The files on another server cannot be seen from here. An anonymous volume is the replica's, as before.
-                None => mount.r#type() == MountType::Tmpfs || mount.source.is_empty() && !old.image_volume_names(slot).any(|(it, _)| it == source.name),
+        let sources = slots.flat_map(|slot| old.data_sources(slot, None).into_iter().map(move |it| (slot, it)));
+        sources.filter(|(_, source)| source.is_writable).find_map(|(slot, source)| {
+            let (name, target) = (&source.name, source.target);
+            let replacement = self.empty_replacement(old, service, slot, &source)?;
+            let has_run = has_started || self.before.locations(name).iter().any(|it| it.is_used_by(old));
+            let hint = match is_directory(name) {
+                true => String::new(),
+                false => format!(" (`name: {name}` on a stack's volume)"),
             };
-            let has_run = self.before.view.tasks_of_service(&old.id).any(|it| it.has_started()) || self.before.locations(&source.name).iter().any(|it| it.is_used_by(old));
-            (source.is_writable && is_empty && has_run && has_files(&source.name)).then(|| {
+            (has_run && self.has_files(name)).then(|| {
                 format!(
-                    "{} has its files in {}, and would get {} instead, which is empty. To keep the data, mount {1} there (`name: {1}` on a \
-                     stack's volume), or copy it first. To start empty, run `skep service rm {}` first, which leaves the files in {1}",
-                    mount.target,
-                    source.name,
-                    new_name.as_deref().unwrap_or("a temporary mount"),
+                    "{target} has its files in {name}, and would get {replacement} instead, which is empty. To keep the data, mount {name} \
+                     there{hint}, or copy it first. To start empty, run `skep service rm {}` first, which leaves the files in {name}",
                     service.name()
                 )
             })
         })
+    }
+
+    /// What a slot gets in place of `source`, if that has no files.
+    fn empty_replacement(
+        &self,
+        old: &Service,
+        service: &Service,
+        slot: u64,
+        source: &DataSource<'_>,
+    ) -> Option<String> {
+        let (mounts, replica) = (&service.spec.task.container.mounts, format!("{}.{slot}", old.name()));
+        let name_of = |mount| Some(service.expand_source(source_name(mount)?, slot, None)?.into_owned());
+        let is_at_path = |it: &&Mount| {
+            same_place(&it.target, source.target) || image_volume_name(&replica, &it.target) == source.name
+        };
+        let name = match mounts.iter().find(is_at_path) {
+            Some(mount) if service.data_label(Some(mount)) == Some(DataLabel::Disposable) => return None,
+            Some(mount) if mount.r#type() == MountType::Tmpfs => return Some("a temporary mount".to_owned()),
+            Some(mount) if mount.source.is_empty() => image_volume_name(&replica, &mount.target),
+            // The files on another server cannot be seen from here.
+            Some(mount) => name_of(mount)?,
+            None => {
+                let is_elsewhere = mounts.iter().filter_map(name_of).any(|name| name == source.name);
+                let is_declared = self.before.view.tasks_of_service(&old.id).any(|task| {
+                    // Another image may want the files at another path.
+                    (!is_elsewhere
+                        || task.status.running_at_ns != 0
+                            && task.spec.container.image == service.spec.task.container.image)
+                        && task.mounted_data().is_some_and(|data| data.declared.iter().any(|it| it == source.target))
+                });
+                (is_declared && !service.is_disposable()).then(|| image_volume_name(&replica, source.target))?
+            }
+        };
+        (name != source.name && !self.has_files(&name)).then_some(name)
+    }
+
+    fn has_files(&self, name: &str) -> bool {
+        self.before.is_on_shared_storage(name)
+            || self.before.locations(name).iter().any(|it| it.may_have_files && !it.is_outdated)
     }
 }

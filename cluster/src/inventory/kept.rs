@@ -8,8 +8,9 @@ use itertools::Itertools;
 use skep_common::names::image_volume_name;
 
 use super::Inventory;
-use crate::api::{Platform, VolumeCopy};
+use crate::api::{Platform, Release, ReleaseAction, VolumeCopy};
 use crate::model::{DataLabel, Mount, Node, NodeDescription, Service, ServiceSpec, is_directory};
+use crate::releases::history::is_stack_removed;
 use crate::releases::pending_specs;
 use crate::store::View;
 
@@ -96,7 +97,18 @@ impl View {
         if !slot_names.is_empty() {
             return Some(format!("it has the data of {}", slot_names.join(", ")));
         }
-        let (service, _) = self.copies_of_volume(&copy.name).find_map(|other| self.slots_keeping(other).next())?;
-        Some(format!("service {} mounts it", service.name()))
+        match self.copies_of_volume(&copy.name).find_map(|other| self.slots_keeping(other).next()) {
+            Some((service, _)) => Some(format!("service {} mounts it", service.name())),
+            None => self.stack_that_dropped(copy).map(|stack| format!("a rollback of stack {stack} would mount it")),
+        }
+    }
+
+    /// The stack whose latest release has removed a service that used the copy.
+    fn stack_that_dropped(&self, copy: &VolumeCopy) -> Option<&str> {
+        let has_dropped = |release: &&Release| {
+            let mut removed = release.services.iter().filter(|it| it.action() == ReleaseAction::Remove);
+            removed.any(|it| copy.parsed_slots().any(|(name, _)| name == it.name)) && !is_stack_removed(self, release)
+        };
+        self.latest_releases().find(has_dropped).map(|release| release.stack.as_str())
     }
 }

@@ -26,6 +26,9 @@ pub(crate) enum Choice<'a> {
 /// The locations of one volume that each slot could mean.
 type Meant<'l, 'a> = BTreeMap<u64, Vec<&'l Location<'a>>>;
 
+/// The copies that a task could mean, for each of its volumes.
+type Places<'l, 'a> = Vec<(&'l str, Vec<&'l Location<'a>>)>;
+
 /// The node that a slot is pinned to.
 fn pinned_node<'a>(view: &'a View, service: &'a Service, task: &Task) -> Option<&'a str> {
     let node = view.node_with_earlier_volumes(service, task).or(service.node_holding_slot_volumes(task.slot))?;
@@ -106,8 +109,11 @@ impl<'a> DataMap<'a> {
                 volumes.extend(places.map(|places| (name.as_str(), places)));
             }
         }
-        let choose = |(slot, (task, volumes))| {
-            Some((slot, self.reconcile(service, task, volumes).or_else(|| self.keep_waiting(task))?))
+        let choose = |(slot, (task, volumes)): (u64, (&Task, Places<'_, 'a>))| {
+            let is_guess = service.node_holding_slot_volumes(slot).is_none()
+                && volumes.iter().flat_map(|(_, places)| places).all(|it| it.is_unowned());
+            let wait = is_guess.then(|| self.keep_waiting(task)).flatten();
+            Some((slot, wait.or_else(|| self.reconcile(service, task, volumes))?))
         };
         let slots = Vec::from_iter(meant_by_slot.keys().copied());
         let mut choices: BTreeMap<_, _> = meant_by_slot.into_iter().filter_map(choose).collect();
@@ -269,12 +275,7 @@ impl<'a> DataMap<'a> {
     }
 
     /// Combines what a task's volumes mean. A directory that the service has never used counts only if no volume does.
-    fn reconcile(
-        &self,
-        service: &'a Service,
-        task: &Task,
-        mut volumes: Vec<(&str, Vec<&Location<'a>>)>,
-    ) -> Option<Choice<'a>> {
+    fn reconcile(&self, service: &'a Service, task: &Task, mut volumes: Places<'_, 'a>) -> Option<Choice<'a>> {
         let view = self.view;
         let home = pinned_node(view, service, task).and_then(|id| view.node(id));
         let volume_at_home = home.and_then(|node| {

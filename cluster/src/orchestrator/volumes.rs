@@ -8,7 +8,7 @@ use skep_common::names::image_volume_name;
 
 use super::slots::Slot;
 use super::{Context, Plan};
-use crate::model::{Mode, NodeState, Phase, Service, Task, TaskSlot, TaskState};
+use crate::model::{Mode, NodeState, Phase, Service, Task, TaskReason, TaskSlot, TaskState};
 use crate::store::View;
 
 /// The service with a corrected record of its anonymous volumes and of the node that each slot is pinned to, if that record is out of
@@ -68,6 +68,8 @@ fn pinning_image_volumes(view: &View, service: &Service, slots: &[Slot<'_>]) -> 
         .iter()
         .flat_map(|slot| &slot.tasks)
         .filter(|task| task.has_started() && task.desired_state < TaskState::Remove);
+    // A task that its node has refused knows nothing of the files.
+    let tasks = tasks.filter(|task| task.error_reason() != Some(TaskReason::DataUnavailable));
     let latest = tasks.filter(|task| task.mounted_data().is_some()).max_by_key(|task| task.created_at_version);
     if let Some(data) = latest.and_then(|task| task.mounted_data()) {
         return data.written.clone();

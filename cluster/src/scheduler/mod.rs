@@ -326,10 +326,15 @@ impl<'a> SchedulingPass<'a> {
             }
             set_pending_reason(task, reason, &text, self.now_ns, &mut self.decision);
         } else if filter.reject_reason(node_info).is_some() {
-            let mut reason = explain_unschedulable(filter, [&*node_info]);
+            let (mut kind, mut reason) = (TaskReason::NoSuitableNode, explain_unschedulable(filter, [&*node_info]));
             if task.node_id.is_empty() && task.preferred_node.is_empty() {
                 reason = format!("its volumes are on {}: {reason}", node_info.node.hostname());
                 if node_info.node.is_down() {
+                    // Without a pin, only this reason tells the next leader not to start the task elsewhere.
+                    let service = self.data.view.services().get(&task.service_id);
+                    if service.is_some_and(|it| it.node_holding_slot_volumes(task.slot).is_none()) {
+                        kind = TaskReason::DataUnavailable;
+                    }
                     let node = self.data.view.node_reference(&node_info.node.id);
                     let force = if self.data.view.unfenced_tasks(&node_info.node.id).next().is_some() {
                         "--force "
@@ -342,7 +347,7 @@ impl<'a> SchedulingPass<'a> {
                     reason += "; `skep volume move` takes them along, and `skep volume use-existing` chooses another node's copy";
                 }
             }
-            set_pending_reason(task, TaskReason::NoSuitableNode, &reason, self.now_ns, &mut self.decision);
+            set_pending_reason(task, kind, &reason, self.now_ns, &mut self.decision);
         } else if let Some(assigned_task) =
             assign_task(self.affinity_rules.view, &mut self.data, task, node_info, self.now_ns)
         {

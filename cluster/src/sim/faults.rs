@@ -191,10 +191,8 @@ proptest! {
             world.set_availability(&format!("node{node}"), to).unwrap();
             world.ticks(2);
         }
-        let drained = |node: &&crate::model::Node| node.spec.availability == NodeAvailability::Drain;
-        let all_drained = world.view.nodes().values().map(AsRef::as_ref).filter(drained).count() == 4;
         world.ticks(60);
-        prop_assert_eq!(world.running().len(), if all_drained { 0 } else { 5 });
+        prop_assert_eq!(world.running().len(), 5);
         prop_assert_eq!(world.up("s").len(), world.running().len());
     }
 }

@@ -274,7 +274,7 @@ fn task_follows_the_service_and_not_an_unused_copy() {
 
 #[test]
 fn changed_reports_cause_no_store_writes() {
-    let mut world = world_with(3, labelled("separate", stateful(3)));
+    let mut world = world_with(3, ServiceSpec { no_volume_affinity: true, ..stateful(3) });
     let version = world.view.version();
     world.disk("node1").insert("unrelated".into(), Volume::default());
     world.ticks(120);

@@ -112,8 +112,8 @@ impl View {
             .collect()
     }
 
-    /// Returns the names of the task's volumes on `node`. Omits a bind mount that is no recorded directory, and a volume if this replica's copy of it exists only on another node, which
-    /// can happen after a service rollback.
+    /// Returns the names of the task's volumes on `node`. Omits a bind mount that is no recorded directory, and a volume if this
+    /// replica's copy of it exists only on another node, which can happen after a service rollback.
     fn volumes_on_node(&self, task: &Task, node: &str) -> Vec<String> {
         let (mut names, slot) = (task.volume_names(self.node(node)), task.slot_name());
         let slot_has_copy =

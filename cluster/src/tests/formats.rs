@@ -25,9 +25,10 @@ async fn manager_starts_from_state_files_of_first_release() {
     let state = std::fs::read_to_string(to.join("state.json")).unwrap();
     std::fs::write(to.join("state.json"), state.replace("127.77.77.77:2377", &node.addr)).unwrap();
     node.run();
-    let listed =
-        eventually("the services", || async { node.client().await.list_services(ListServicesRequest {}).await.ok() })
-            .await;
+    let listed = eventually("the services", || async {
+        node.client().await.list_services(ListServicesRequest::default()).await.ok()
+    })
+    .await;
     let mut names: Vec<_> =
         listed.services.iter().map(|s| &*s.spec.as_ref().unwrap().annotations.as_ref().unwrap().name).collect();
     names.sort_unstable();

@@ -253,7 +253,7 @@ impl TestNode {
 
     /// Running tasks of all services.
     pub(crate) async fn running_tasks(&self) -> Option<u64> {
-        let response = self.client().await.list_services(ListServicesRequest {}).await.ok()?;
+        let response = self.client().await.list_services(ListServicesRequest::default()).await.ok()?;
         Some(response.counts.iter().map(|counts| counts.running).sum())
     }
 }

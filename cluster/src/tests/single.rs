@@ -15,7 +15,7 @@ use super::lab::{TestNode, eventually, files, is_ready, service};
 async fn single_node_inits_swarm_runs_service_and_leaves() {
     let mut node = TestNode::start("one");
     let client = node.client().await;
-    let refused = client.list_services(ListServicesRequest {}).await.unwrap_err();
+    let refused = client.list_services(ListServicesRequest::default()).await.unwrap_err();
     assert!(refused.message().contains("Use \"skep swarm init\" or \"skep swarm join\""), "{refused:?}");
 
     let spec = Some(ClusterSpec { dispatcher_heartbeat_ns: 10_000_000, ..ClusterSpec::default() });

@@ -280,7 +280,8 @@ fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<Stri
     if operation.is_for_drain && !operation.holds_tasks() && source.spec.availability != NodeAvailability::Drain {
         return Some(format!("cancelled: node {} is no longer drained", source.hostname()));
     }
-    (view.connected_volumes(&operation.volumes, &operation.source) != operation.volumes)
+    let names = view.connected_volumes(&operation.volumes, &operation.source);
+    (names.iter().filter(|name| !crate::model::is_directory(name)).ne(&operation.volumes))
         .then(|| "a service mounts more volumes than when the move began: start it again".to_owned())
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod freeze;
 pub(crate) mod owned;
 pub(crate) mod priority;
 mod shipped;
+mod succession;
 
 use std::fs;
 use std::path::{Path, PathBuf};

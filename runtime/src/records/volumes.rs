@@ -409,7 +409,8 @@ impl Volumes {
             labels: record.labels,
             options: record.options,
             mountpoint: directory.join("_data"),
-            anonymous: record.anonymous && names::is_id(name),
+            // A replica's volume has been renamed, which cannot change its record at the same instant.
+            anonymous: record.anonymous && !name.contains(names::IMAGE_VOLUME_INFIX),
         }))
     }
 

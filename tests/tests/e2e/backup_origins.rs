@@ -168,7 +168,12 @@ fn same_named_volumes_on_two_nodes_are_backed_up_and_restored_independently() {
         assert_eq!(skep(manager, "backup ls -q offsite").ok().lines().count(), 2);
     };
     for (service, node) in [("orders", "node1"), ("cache", "node2")] {
-        create_service(manager, service, &[POLICY, &format!("--constraint=node.hostname=={node}")], "");
+        create_service(
+            manager,
+            service,
+            &[POLICY, "--label=skep.data=separate", &format!("--constraint=node.hostname=={node}")],
+            "",
+        );
         swarm::wait_running(manager, service, 1);
     }
     assert_separate("services");

@@ -202,3 +202,99 @@ fn compose_service_keeps_the_volume_of_its_image_until_down_removes_volumes() {
     compose("down -v");
     assert_eq!((names(node), up("app:1")), (Vec::new(), "1".to_owned()));
 }
+
+#[test]
+fn task_waits_if_its_new_image_has_its_volume_at_another_path() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    commit(&lab, "db:17", "/db/data", "true");
+    commit(&lab, "db:18", "/db", "true");
+    let run = |flags: &str, image, mount| {
+        deploy(node, &format!("--resolve-image never {flags}"), "shop", &database_stack("db", image, mount))
+    };
+    run("--atomic", "'db:17'", "'data:/db/data'").ok();
+    run_in(&lab, "shop_db", "echo orders >/db/data/file");
+    run("-d", "'db:17'", "").fails_saying(1, &["has its files in shop_data, and would get shop_db.1.VOLUME-db-data"]);
+    run("-d", "'db:17'", "'data:/db/dat'").fails_saying(1, &["has its files in shop_data"]);
+    skep(node, "service update --mount-rm /db/data shop_db").fails_saying(1, &["has its files in shop_data"]);
+    let reason = "the new image has its VOLUME at /db,";
+    run("--atomic", "'db:18'", "'data:/db/data'").fails_saying(1, &[reason]);
+    assert_eq!(run_in(&lab, "shop_db", "cat /db/data/file").1, "orders");
+    run("-d", "'db:18'", "'data:/db/data'").ok();
+    let format = "service ps --no-trunc --filter desired-state=running --format {{.Error}} shop_db";
+    wait_output(node, format, reason);
+    run("-d", "'db:18'", "'data:/db'").ok();
+    assert_eq!(run_in(&lab, "shop_db", "cat /db/file").1, "orders");
+
+    skep(node, &format!("service create --name bare {QUICK} db:17 sleep 1000")).ok();
+    run_in(&lab, "bare", "echo orders >/db/data/file");
+    skep(node, "service update --no-resolve-image --image db:18 bare").fails(1);
+    wait_output(node, &format.replace("shop_db", "bare"), reason);
+    skep(node, "service rollback bare").ok();
+    assert_eq!(run_in(&lab, "bare", "cat /db/data/file").1, "orders");
+}
+
+#[test]
+fn prune_keeps_the_volume_of_a_service_that_the_latest_release_has_removed() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    swarm::init(node);
+    deploy(node, "--atomic", "shop", &database_stack("db", "busybox", "'data:/db'")).ok();
+    run_in(&lab, "shop_db", "echo orders >/db/file");
+    deploy(node, "--atomic --prune", "shop", &database_stack("web", "busybox", "")).ok();
+    wait_until(LIMIT, "one container", || {
+        (skep(node, "ps -aq").ok().lines().count() == 1).then_some(()).ok_or(String::new())
+    });
+    skep(node, "volume prune --all --all-nodes --force").ok();
+    skep(node, "stack rollback shop").ok();
+    assert_eq!(run_in(&lab, "shop_db", "cat /db/file").1, "orders");
+}
+
+#[test]
+fn compose_up_is_refused_if_a_service_would_lose_or_share_its_files() {
+    let lab = Lab::new(1).unwrap();
+    let (node, file) = (lab.node(1), lab.directory().join("compose.yaml"));
+    commit(&lab, "db:17", "/db/data", "true");
+    commit(&lab, "db:18", "/db", "true");
+    let compose = |line: &str| skep(node, &format!("compose -p shop -f {} {line}", file.display()));
+    let up = |flags: &str, service, image, mount| {
+        fs::write(&file, database_stack(service, image, mount)).unwrap();
+        compose(&format!("up -d{flags}"))
+    };
+    up("", "db", "'db:17'", "").ok();
+    compose("exec db touch /db/data/orders").ok();
+    up("", "db", "'db:17'", "'data:/db/data'").fails_saying(1, &["/db/data has its files in", "shop_data instead"]);
+    up("", "db", "'db:18'", "").fails_saying(1, &["the new image has its VOLUME at /db,"]);
+    compose("down").ok();
+    skep(node, "volume prune -f").ok();
+    up("", "db", "'db:17'", "'data:/db/data'").fails_saying(1, &["/db/data has its files in", "skep volume rm"]);
+    up("", "db", "'db:17'", "").ok();
+    assert_eq!(compose("exec db ls /db/data").ok(), "orders");
+
+    compose("down -v").ok();
+    up("", "db", "'db:17'", "'data:/db/data'").ok();
+    compose("exec db touch /db/data/rows").ok();
+    up("", "db", "'db:17'", "'pgdata:/db/data'").fails_saying(1, &["has its files in volume shop_data"]);
+    up("", "pg", "'db:17'", "'data:/db/data'")
+        .fails_saying(1, &["still writes to volume shop_data", "--remove-orphans"]);
+    up(" --remove-orphans", "pg", "'db:17'", "'data:/db/data'").ok();
+    assert_eq!(compose("exec pg ls /db/data").ok(), "rows");
+}
+
+#[test]
+fn retiring_a_node_names_the_volume_of_a_service_without_replicas() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let one = lab.node(1);
+    let create = format!("service create --name db {QUICK} --mount src=data,dst=/db busybox sleep 1000");
+    on_second_node(one, "db", || drop(skep(one, &create).ok()));
+    run_in(&lab, "db", "echo orders >/db/file");
+    skep(one, "service scale db=0").ok();
+    let retire = "node update --availability drain --move-volumes node2";
+    skep(one, retire).fails_saying(1, &["skep volume move data --from node2 --to NODE"]);
+    skep(one, "volume move data --from node2 --to node1").ok();
+    skep(one, retire).ok();
+    skep(one, "service scale db=1").ok();
+    assert_eq!(run_in(&lab, "db", "cat /db/file"), ("node1".to_owned(), "orders".to_owned()));
+}

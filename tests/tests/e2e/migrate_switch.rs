@@ -402,7 +402,11 @@ fn service_is_not_created_before_its_node_has_a_copy_and_waits_for_that_node_to_
     assert_eq!(skep(two.node, &format!("exec {} cat /data/row", swarm::container_of(two.node, "db"))).ok(), "last");
     wait_output(one.node, "status", "db uses volume data on node2, and the one on node1 has other data");
 
-    skep(one.node, "volume rm data").ok();
+    skep(one.node, "volume use-existing data --from node2").ok();
+    skep_tests::wait_until(crate::volume_moves::LIMIT, "the unused copy to be removable", || {
+        let removed = skep(one.node, "volume rm data");
+        (removed.code == 0).then_some(()).ok_or(removed.stderr)
+    });
     skep(one.node, "volume move data --to node1").ok();
     wait_names(two.node, &[]);
     let refused = two.migrate("--back");

@@ -206,7 +206,7 @@ fn services_react_to_constraints_task_failures_and_node_drain() {
     });
 
     // A drained node's tasks move away; when it is active again, it gets its global tasks back.
-    one.skep(&["node", "update", "--availability", "drain", "node3"]).ok();
+    one.skep(&["node", "update", "--availability", "drain", "--stop-tasks", "node3"]).ok();
     wait_until(Duration::from_secs(40), "node3 to be drained", || {
         let remaining = swarm::containers(three);
         remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))

@@ -78,7 +78,7 @@ fn rejoining_node_keeps_its_labels_and_volumes() {
     let program = ["busybox", "sh", "-c", "echo run >>/d/runs; exec sleep 1000"];
     manager.skep(&[&["service", "create", "-d", "--init", "--name", "db"], &placement[..], &program].concat()).ok();
     swarm::wait_running(manager, "db", 1);
-    worker.skep(&["swarm", "leave"]).ok();
+    worker.skep(&["swarm", "leave", "--force"]).ok();
     swarm::wait_status(manager, "node2", "Down");
     swarm::join(manager, worker, "worker").ok();
     wait_until(LIMIT, "the task to run on its volume again", || {

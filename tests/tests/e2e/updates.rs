@@ -255,7 +255,7 @@ fn with_services(services: &[&str]) -> Lab {
 
 #[test]
 fn service_update_does_not_wait_for_skipped_task_on_paused_node() {
-    let lab = with_services(&["db --replicas 2 --label skep.data=shared --mount src=data,dst=/data nginx"]);
+    let lab = with_services(&["db --replicas 2 --label skep.data=separate --mount src=data,dst=/data nginx"]);
     let one = lab.node(1);
     one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
     one.skep(&["service", "update", "--force", "db"]).ok();
@@ -275,7 +275,7 @@ fn service_update_does_not_hang_on_replicas_that_will_not_be_restarted() {
     one.skep(&["node", "update", "--label-add", "off=1", "node2"]).ok();
     wait_running(one, "each", 1);
     touch("each").ok();
-    one.skep(&["node", "update", "--availability", "drain", "node2"]).ok();
+    one.skep(&["node", "update", "--availability", "drain", "--stop-tasks", "node2"]).ok();
     wait_running(one, "once", 0);
     touch("done").ok();
     touch("once").fails_saying(1, &["does not restart it"]);

@@ -168,7 +168,7 @@ fn node_drain_moves_volume_once_destination_is_available() {
     let (one, two) = (lab.node(1), lab.node(2));
     database.create_service(one, two, &[MONITOR, "--volume-on-drain=move"]);
     skep(one, "node update --availability pause node1").ok();
-    assert_eq!(skep(one, "node update --availability drain node2").fails(0), "");
+    skep(one, "node update --availability drain node2").fails_saying(1, &["db.1", "the node stays drained"]);
     wait_output(one, "service ps --no-trunc db", "stays on its drained node");
     database.assert_intact_on(two);
     skep(one, "node update --availability active node1").ok();

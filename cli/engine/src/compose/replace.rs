@@ -73,6 +73,9 @@ impl<'a> Replacement<'a> {
             visit_services(self.project, self.services, order, |key| self.prepare_service(key, &prepared)).await;
         let prepared = prepared.into_inner();
         if result.is_ok() {
+            result = self.check_data(&prepared).await;
+        }
+        if result.is_ok() {
             let to_stop = self.containers_to_stop(&prepared);
             stopped.extend(to_stop.iter().copied().cloned());
             result = self
@@ -87,6 +90,38 @@ impl<'a> Replacement<'a> {
             return Err(error);
         }
         Ok(prepared)
+    }
+
+    /// Refuses a new container that would start without its predecessor's files, or write to them beside a renamed service.
+    async fn check_data(&self, prepared: &Prepared<'_>) -> Result<()> {
+        let stays = |it: &&Member| !self.options.remove_orphans && it.is_orphan(self.project) && it.is_running();
+        let orphans = Vec::from_iter(self.existing.iter().filter(stays).map(|it| it.name().to_owned()));
+        let ids = |new: &NewContainer<'_>| (new.container.id.clone(), new.replaces.map(|it| it.container.id.clone()));
+        let (runtime, created) = (self.engine.runtime()?, Vec::from_iter(prepared.created.iter().map(ids)));
+        let renews_volumes = self.options.volumes == AnonymousVolumes::Renew;
+        run_blocking(move || {
+            for (id, previous) in &created {
+                match previous {
+                    Some(previous) if renews_volumes => runtime.check_mounts_keep_data(previous, id, true)?,
+                    Some(previous) => {
+                        runtime.check_mounts_keep_data(previous, id, false)?;
+                        runtime.check_image_keeps_data(previous, id)?;
+                    }
+                    None if renews_volumes => {}
+                    None => runtime.check_owner_keeps_data(id)?,
+                }
+                for orphan in orphans.iter().filter(|_| previous.is_none()) {
+                    if let Some(name) = runtime.find_contested_volume([orphan, id])? {
+                        return Err(Error::conflict(format!(
+                            "container {orphan}, whose service is no longer in the file, still writes to volume {name}: replace it with \
+                             --remove-orphans, or stop it"
+                        )));
+                    }
+                }
+            }
+            Ok(())
+        })
+        .await
     }
 
     async fn prepare_service(&self, key: &str, prepared: &Mutex<Prepared<'a>>) -> Result<()> {

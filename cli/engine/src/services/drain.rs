@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use skep_cluster::api::{
     DrainMode, GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation,
-    VolumeOperationKind,
+    VolumeOperationKind, VolumeStatus,
 };
-use skep_cluster::model::{Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState};
+use skep_cluster::model::{
+    Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState, is_directory,
+};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -19,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a drain without `--wait` gives the leader to find out which tasks stay. It asks the node for their files.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(8);
-const WAYS_ON: &str = "Repeat the command with --move-volumes to move their volumes to other nodes, or with --stop-tasks to stop them \
-                       until the node is active again.";
+const WAYS_ON: &str = "--move-volumes moves the tasks' volumes to other nodes, but no host directory: copy that, or label the service \
+                       skep.data=disposable if its files do not matter. --stop-tasks stops the tasks until the node is active again.";
 /// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
 /// long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,6 +45,7 @@ struct Snapshot {
     services: Vec<Service>,
     tasks: Vec<Task>,
     operations: Vec<VolumeOperation>,
+    volumes: Vec<VolumeStatus>,
 }
 
 /// The outstanding work of a drain.
@@ -149,19 +152,36 @@ impl Swarm {
 
     async fn read_drain_snapshot(&self, node_id: &str) -> Result<Snapshot, skep_cluster::Error> {
         let client = self.client();
-        Ok(Snapshot {
+        let snapshot = Snapshot {
             node: client.get_node(GetNodeRequest { r#ref: node_id.to_owned() }).await?.node.unwrap_or_default().into(),
             services: client
-                .list_services(ListServicesRequest {})
+                .list_services(ListServicesRequest::default())
                 .await?
                 .services
                 .into_iter()
                 .map(Into::into)
                 .collect(),
             tasks: client.list_tasks(ListTasksRequest::default()).await?.tasks.into_iter().map(Into::into).collect(),
-            operations: client.list_volumes(ListVolumesRequest {}).await?.operations,
-        })
+            ..Snapshot::default()
+        };
+        let records = client.list_volumes(ListVolumesRequest {}).await?;
+        Ok(Snapshot { operations: records.operations, volumes: records.volumes, ..snapshot })
     }
+}
+
+/// Names the volumes on the node that belong to a replica without a task, as after scaling down. The drain does not move those.
+fn idle_volumes(snapshot: &Snapshot) -> Vec<String> {
+    let of_replicas = snapshot.volumes.iter().filter(|it| it.users.iter().any(|user| user.slot != 0));
+    let copies = of_replicas.filter_map(|it| it.copy.as_ref());
+    let host = snapshot.node.hostname();
+    (copies.filter(|copy| snapshot.node.id == copy.node_id.as_str() && !is_directory(&copy.name)))
+        .map(|copy| {
+            format!(
+                "volume {0}: its replica is scaled down; run `skep volume move {0} --from {host} --to NODE`",
+                copy.name
+            )
+        })
+        .collect()
 }
 
 fn stuck_error(kind: ErrorKind, cause: &str, lines: &[String]) -> Error {
@@ -193,6 +213,9 @@ impl DrainWatch {
         for operation in active_volume_moves.filter(|operation| operation.nodes().any(|node| node == self.node_id)) {
             remaining_work.lines.push(format!("volume {}: moving", operation.volumes.join(", ")));
             (remaining_work.can_progress, remaining_work.is_moving_volumes) = (true, true);
+        }
+        if snapshot.node.spec.drain_mode == DrainMode::MoveVolumes && remaining_work.lines.is_empty() {
+            remaining_work.lines = idle_volumes(snapshot);
         }
         remaining_work
     }

@@ -156,7 +156,9 @@ impl Swarm {
     /// Removes the one-off jobs of the services with these IDs, and returns the jobs' IDs.
     pub(crate) async fn remove_one_off_jobs(&self, service_ids: &[String]) -> Result<Vec<String>> {
         let mut removed_job_ids = Vec::new();
-        for job in self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from) {
+        for job in
+            self.client().list_services(ListServicesRequest::default()).await?.services.into_iter().map(Service::from)
+        {
             if job
                 .spec
                 .annotations

@@ -33,10 +33,11 @@ impl Swarm {
         Ok(warnings)
     }
 
-    /// The volume warnings for services that will have these specs, whether or not the specs change. Those named in `removed` go. Does not query
-    /// the managers once per service.
+    /// The volume warnings for a stack's services that will have these specs, whether or not the specs change.
+    /// Those named in `removed` go. Does not query the managers once per service.
     pub(crate) async fn volume_warnings_for_specs(
         &self,
+        stack: &str,
         specs: &[&docker::ServiceSpec],
         removed: Vec<String>,
     ) -> Result<Vec<String>> {
@@ -47,8 +48,8 @@ impl Swarm {
         if services.is_empty() {
             return Ok(Vec::new());
         }
-        let current =
-            self.client().list_services(ListServicesRequest {}).await?.services.into_iter().map(Service::from);
+        let current = self.client().list_services(ListServicesRequest { stack: stack.to_owned() }).await?;
+        let current = current.services.into_iter().map(Service::from);
         let current = BTreeMap::from_iter(current.map(|it| (it.spec.annotations.name.clone(), it)));
         let changes =
             Vec::from_iter(services.iter().map(|service| (current.get(&service.spec.annotations.name), service)));

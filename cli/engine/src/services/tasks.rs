@@ -143,7 +143,7 @@ impl Swarm {
         services: Vec<api::Service>,
     ) -> Result<Vec<api::Task>> {
         let services = match services.is_empty() {
-            true => self.client().list_services(ListServicesRequest {}).await?.services,
+            true => self.client().list_services(ListServicesRequest::default()).await?.services,
             false => services,
         };
         let services: BTreeMap<String, model::Service> =

@@ -29,7 +29,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::NotAManager`] if this node is not a manager.
     pub(super) async fn dry_run_plan(&self, plan: &mut Plan) -> Result<()> {
-        let stored = self.client().list_services(ListServicesRequest {}).await?.services;
+        let stored = self.client().list_services(ListServicesRequest { stack: plan.stack.clone() }).await?.services;
         let stored = BTreeMap::from_iter(stored.iter().map(|service| (service.id.as_str(), service)));
         let changed_specs = plan
             .changed

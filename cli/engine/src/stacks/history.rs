@@ -54,7 +54,7 @@ impl Swarm {
         };
         Ok(self
             .client()
-            .list_services(ListServicesRequest {})
+            .list_services(ListServicesRequest::default())
             .await?
             .services
             .into_iter()

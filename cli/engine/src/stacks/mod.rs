@@ -300,7 +300,7 @@ impl Swarm {
             }));
         }
         let pruned = plan.steps.iter().filter(|step| step.action == Action::Remove).map(|step| step.name.clone());
-        let volume_warnings = self.volume_warnings_for_specs(&deployed_specs, pruned.collect()).await?;
+        let volume_warnings = self.volume_warnings_for_specs(&plan.stack, &deployed_specs, pruned.collect()).await?;
         plan.warnings.extend(volume_warnings);
         Ok(plan)
     }

@@ -136,7 +136,8 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotAManager`] if this node is not a manager.
     pub(super) async fn fetch_stack_state(&self, stack: &str) -> Result<State> {
-        let services = self.list_services(&ListServices { filters: super::stack_filters(stack) }).await?;
+        let services =
+            self.list_services_of_stack(stack, &ListServices { filters: super::stack_filters(stack) }).await?;
         let networks = self.engine().list_networks(&ListNetworks::default()).await?;
         if let Some(error) = networks.missing {
             return Err(error);

@@ -128,7 +128,7 @@ impl Swarm {
     }
 
     async fn fetch_volume_usage(&self) -> Result<VolumeUsage> {
-        let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
+        let mut services = self.client().list_services(ListServicesRequest::default()).await?.services;
         // Ignore the jobs of `service run`. Each ends with its service, and mounts nothing that the service does not.
         services.retain(|service| {
             !service.spec.iter().flat_map(|spec| &spec.annotations).any(|it| it.labels.contains_key(one_off::LABEL))

@@ -251,7 +251,7 @@ impl Engine {
         if !force && let data @ [_, ..] = &self.service_data_here().await?[..] {
             return Err(Error::conflict(format!(
                 "this node has the only copy of the data of {}. Move it first, with `skep node update --availability drain --move-volumes {}` \
-                 on a manager. With --force, the files stay here, and those tasks stop and wait for them",
+                 or `skep volume move` on a manager. With --force, the files stay here, and those tasks stop and wait for them",
                 data.join(", "),
                 skep_base::host::hostname()
             )));

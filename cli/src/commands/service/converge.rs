@@ -165,7 +165,8 @@ async fn follow_service(swarm: &Swarm, id: &str, watchdog: &mut Watchdog<'_>, qu
     Ok(())
 }
 
-/// Prints the problems with the volumes of services that have just been deployed, except those in `printed`. The deploy has succeeded, so a failure here is only a warning.
+/// Prints the problems with the volumes of services that have just been deployed, except those in `printed`.
+/// The deploy has succeeded, so a failure here is only a warning.
 pub(crate) async fn warn_of_volumes(swarm: &Swarm, services: &[String], printed: &[String]) {
     let problems = swarm.volume_problems(services).await;
     for problem in problems.unwrap_or_else(|error| vec![format!("cannot check the volumes: {error}")]) {

@@ -280,6 +280,8 @@ impl Controller for TaskController {
             // Check again that the volumes hold the data that the task expects. The container may have been created long ago, even before a
             // reboot.
             probe::check_task_data(&executor.runtime, &task, &set_cause)?;
+            task_data::check_image_keeps_data(&executor.runtime, &task, &record)
+                .inspect_err(|_| set_cause(TaskReason::DataUnavailable.into()))?;
             // The previous task may have written its first file when it stopped.
             examine_mounts(&executor.runtime, &task, &record, &data)
                 .map_err(|error| ExecutorError::Temporary(chain_of(&error)))?;

@@ -5,7 +5,7 @@ use itertools::Itertools;
 use super::oracle::{FOUND_DATA, Invariant, Oracle, Slot};
 use super::steps::Volume;
 use super::swarm::Swarm;
-use crate::model::Task;
+use crate::model::{DataLabel, Task};
 
 impl Swarm {
     /// The first replica of a service, and a job, mean the volume that an operator has imported or that a service runs on.
@@ -22,15 +22,12 @@ impl Swarm {
                         && other.is_on_its_node()
                 };
                 let mut owners = self.world.view.tasks_of_node(node).filter(|other| is_owner(other));
-                let is_other_replica = |other: &Task| {
-                    other.service_id == task.service_id && other.slot != task.slot && other.is_on_its_node()
-                };
-                let is_taken = self.world.view.services()[&task.service_id].data_label(None)
-                    == Some(crate::model::DataLabel::Separate)
-                    && self.world.view.tasks_of_node(node).any(|other| is_other_replica(other));
-                !is_taken
-                    && (self.hosts[*node].disk[name].is_imported && task.job_iteration.is_none()
-                        || owners.any(|owner| owner.volume_names(None).contains(name)))
+                // A service that asks for its own copy need not join one that nobody has written to.
+                let label = self.world.view.services()[&task.service_id].data_label(None);
+                let volume = &self.hosts[*node].disk[name];
+                volume.is_imported && task.job_iteration.is_none()
+                    || (label != Some(DataLabel::Separate) || !volume.files.writes.is_empty())
+                        && owners.any(|owner| owner.volume_names(None).contains(name))
             };
             let holders = self.hosts.keys().filter(|node| self.hosts[*node].disk.contains_key(name)).collect_vec();
             let meant = holders.iter().copied().filter(|node| self.is_up(node)).filter(is_meant).collect_vec();

@@ -34,7 +34,7 @@ pub struct ImageVolume {
 
 impl Volume {
     /// The Compose service that this anonymous volume belongs to.
-    fn owner(&self) -> Option<&str> {
+    pub fn owner(&self) -> Option<&str> {
         self.labels.get(OWNER_LABEL).map(String::as_str).filter(|owner| self.anonymous && !owner.is_empty())
     }
 
@@ -45,7 +45,7 @@ impl Volume {
 }
 
 /// The name of a writable mount's volume, unless its files are stored elsewhere.
-fn plain_volume_name(mount: &MountPoint) -> Option<&str> {
+pub(super) fn plain_volume_name(mount: &MountPoint) -> Option<&str> {
     match &mount.kind {
         MountType::Volume { name, options, .. } if options.is_empty() && !mount.read_only => Some(name),
         _ => None,
@@ -74,7 +74,7 @@ impl Volumes {
     }
 
     /// The newest volume of an owner for a path.
-    fn find_owned(&self, owner: &str, target: &str) -> Result<Option<Volume>> {
+    pub(super) fn find_owned(&self, owner: &str, target: &str) -> Result<Option<Volume>> {
         Ok(self.list()?.into_iter().filter(|volume| volume.belongs_to(owner, target)).max_by_key(|it| it.created))
     }
 }

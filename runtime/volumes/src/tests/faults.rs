@@ -446,7 +446,8 @@ fn immediate_prune_waits_for_the_lock_of_a_killed_backup_to_expire() {
     let snapshot = setup.back_up();
     setup.server.intercept(|_| None);
     setup.repository.remove_snapshots(&[snapshot]).unwrap();
-    assert_fails(setup.repository.prune_now(), "another process is writing");
+    let error = setup.repository.prune_now().unwrap_err();
+    assert!(error.to_string().contains("another process is writing") && error.is_retryable(), "{error:?}");
     setup.server.bucket().clock_offset += SignedDuration::from_mins(31);
     setup.repository.prune_now().unwrap();
     assert_eq!(setup.stored_files(), 0);

@@ -45,7 +45,7 @@ impl Swarm {
     /// # Errors
     /// [`ErrorKind::Unavailable`] if there is no leader for a long time.
     pub async fn final_events(&self, ids: &[String]) -> Result<Vec<Event>> {
-        let response = request_across_elections(|| self.client().list_services(ListServicesRequest {})).await?;
+        let response = request_across_elections(|| self.client().list_services(ListServicesRequest::default())).await?;
         let services: Vec<Service> = response.services.into_iter().map(Service::from).collect();
         let events_for_service = |service: &Service| {
             let converged_event = Event::Converged(service.id.to_string());

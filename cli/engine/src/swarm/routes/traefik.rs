@@ -95,7 +95,7 @@ impl Swarm {
     }
 
     async fn list_oldest_first(&self) -> Result<Vec<(Service, ServiceSpec)>> {
-        let mut services = self.client().list_services(ListServicesRequest {}).await?.services;
+        let mut services = self.client().list_services(ListServicesRequest::default()).await?.services;
         services.sort_by_key(|service| service.meta.map(|meta| meta.created_at_ns));
         let convert_service = |stored_service: &api::Service| {
             let spec = to_docker_spec(stored_service.spec.as_ref());

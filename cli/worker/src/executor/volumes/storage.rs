@@ -26,9 +26,12 @@ fn storage_of_type(fs_type: &str) -> Storage {
     }
 }
 
-/// Whether a directory has an entry other than `lost+found`.
+/// Whether a directory has an entry other than those that a new file system or a Git checkout has.
 pub(super) fn has_entries(directory: &Path) -> std::io::Result<bool> {
-    Ok(fs::read_dir(directory)?.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found")))
+    let is_placeholder = |entry: fs::DirEntry| {
+        matches!(entry.file_name().to_str(), Some("lost+found" | ".gitkeep" | ".gitignore" | ".keep"))
+    };
+    Ok(fs::read_dir(directory)?.any(|entry| !entry.is_ok_and(is_placeholder)))
 }
 
 /// This host's mounts.

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use skep_base::error::Result;
+use skep_base::error::{Result, chain_of};
 use skep_base::host::hostname;
 use skep_cluster::api::{MountedData, Storage};
 use skep_cluster::data_guard::subject;
+use skep_cluster::executor::ExecutorError;
 use skep_cluster::model::{DATA_LABEL, DataLabel, Task};
 use skep_common::mount_point::normalised;
 use skep_runtime::Runtime;
@@ -50,6 +51,28 @@ pub(in crate::executor) fn add_replica_settings(
         config.hostname = Some(if task.host_name.is_empty() { new_host_name(task) } else { task.host_name.clone() });
     }
     Ok(())
+}
+
+/// Compares a task's new container with the last one that has run in its slot.
+///
+/// The first task that is refused fails, so that its update fails at once. The next one waits, because further failures would push that
+/// container out of the task history.
+pub(in crate::executor) fn check_image_keeps_data(
+    runtime: &Runtime,
+    task: &Task,
+    record: &ContainerRecord,
+) -> Result<(), ExecutorError> {
+    if !record.mounts.iter().any(|mount| mount.anonymous) {
+        return Ok(());
+    }
+    let prefix = format!("{}.", task.slot_name());
+    let mut earlier = runtime.list(true).map_err(|error| ExecutorError::Temporary(chain_of(&error)))?;
+    earlier.retain(|it| it.name.starts_with(&prefix) && it.id != record.id);
+    let Some(position) = earlier.iter().position(|it| it.state.started_at.is_some()) else { return Ok(()) };
+    runtime.check_image_keeps_data(&earlier[position].id, &record.id).map_err(|error| match error {
+        skep_runtime::Error::VolumeConflict(reason) if position == 0 => ExecutorError::Fatal(reason),
+        error => ExecutorError::Temporary(chain_of(&error)),
+    })
 }
 
 /// Such as `shop-db-1`. It does not depend on the swarm's state, so a service that is removed and created again gets it back.

@@ -10,6 +10,7 @@ use crate::api::control_server::Control;
 use crate::api::{DataIdentity, RemoveNodeRequest, ResumeBackupsRequest};
 use crate::env::Random;
 use crate::sim::lineage::oracle::Files;
+use crate::sim::lineage::oracle::Slot;
 use crate::sim::lineage::steps::{Host, Volume};
 use crate::volumes::existing;
 
@@ -57,6 +58,14 @@ impl Operator {
         }
         let listed = self.swarm.slots_of(self.swarm.world.view.volume_copy(volume, &node).unwrap());
         self.oracle.accept_loss(&self.swarm.location(&node, volume), &listed);
+        // A task's volumes belong together, so the choice of a node holds for all that the waiting tasks mount.
+        let waiting = view.unassigned_tasks().filter(|task| task.volume_names(None).iter().any(|name| name == volume));
+        for task in waiting {
+            for name in task.volume_names(None).iter().filter(|name| *name != volume) {
+                let slot = Slot::new(&self.swarm.location(&node, name), &task.service_annotations.name, task.slot);
+                self.oracle.accept_loss(&self.swarm.location("", name), &[slot]);
+            }
+        }
         Ok(())
     }
 
