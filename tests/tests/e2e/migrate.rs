@@ -240,7 +240,8 @@ fn migrate_docker_refuses_the_anonymous_volume_of_a_task_and_a_service_with_othe
     let lab = Lab::new(2).unwrap();
     let (old, new) = (lab.node(1), lab.node(2));
     let source = Api::serve(old, "source").unwrap();
-    for (node, mount) in [(old, "dst=/data"), (new, "src=other,dst=/data")] {
+    // The label makes the stand-in for Docker leave the volume anonymous.
+    for (node, mount) in [(old, "dst=/data --label skep.data=disposable"), (new, "src=other,dst=/data")] {
         swarm::init(node);
         skep(node, &format!("service create -d --name db --mount {mount} busybox sleep 100000")).ok();
     }
