@@ -117,9 +117,15 @@ impl<'a> DataMap<'a> {
         };
         let slots = Vec::from_iter(meant_by_slot.keys().copied());
         let mut choices: BTreeMap<_, _> = meant_by_slot.into_iter().filter_map(choose).collect();
-        // While one replica waits, another must not take one of its copies by random, or draw other services to an empty one.
+        // While one replica waits, another must not take one of its copies, or draw other services to an empty one.
         if let Some(wait) = choices.values().find(|choice| matches!(choice, Choice::Wait(_))).cloned() {
-            slots.into_iter().for_each(|slot| _ = choices.entry(slot).or_insert_with(|| wait.clone()));
+            let tasks = tasks_by_name.values().flat_map(|(_, tasks)| tasks).filter(|task| slots.contains(&task.slot));
+            for task in tasks {
+                let choice = choices.entry(task.slot).or_insert_with(|| wait.clone());
+                if matches!(choice, Choice::Node(_)) && view.copies_of_slot(task, None).is_empty() {
+                    *choice = wait.clone();
+                }
+            }
         }
         followers.into_iter().for_each(|slot| _ = choices.entry(slot).or_insert(Choice::Later));
         choices
@@ -215,11 +221,14 @@ impl<'a> DataMap<'a> {
         let (name, service_slots) = (service.name(), self.slots_of(service));
         let has_own_replica =
             |it: &Location<'_>| it.slots.iter().any(|(user, slot)| *user == name && service_slots.contains(slot));
-        // A service that has copies of its own joins only the services with which it shares one.
+        // A service that has copies of its own joins only the services with which it shares one, and those that were removed.
         let own_copies = all.iter().filter(|it| it.is_used_by(service));
         let partners = BTreeSet::from_iter(own_copies.flat_map(|it| &it.users).map(|(user, _)| &user.id));
-        let may_join =
-            |it: &Location<'_>| partners.is_empty() || it.users.iter().all(|(user, _)| partners.contains(&user.id));
+        let may_join = |it: &Location<'_>| {
+            partners.is_empty()
+                || it.users.iter().all(|(user, _)| partners.contains(&user.id))
+                || it.slots.iter().any(|(user, _)| self.view.existing_service(user).is_none())
+        };
         let is_global = |it: &Location<'_>| !it.users.is_empty() && it.slots.iter().all(|(_, slot)| *slot == 0);
         let copies = Vec::from_iter(all.iter().copied().filter(|it| it.has_data && may_join(it) && !is_global(it)));
         let numbered = |slot: u64| {
@@ -283,8 +292,11 @@ impl<'a> DataMap<'a> {
                 view.volume_copy(name, &node.id).is_some()
                     || self.inventory.volume(&node.id, name).is_some_and(|it| it.has_files)
             };
+            // Only a volume that the slot keeps speaks for its node. If all its volumes change, it is placed like a new slot.
+            let is_kept = |name: &String| has_data(name) && volumes.iter().all(|(undecided, _)| undecided != name);
+            let kept = task.volume_names(Some(node)).into_iter().find(is_kept)?;
             volumes.retain(|(name, _)| !has_data(&(*name).to_owned()));
-            Some((task.volume_names(Some(node)).into_iter().find(has_data)?, node.id.as_str()))
+            Some((kept, node.id.as_str()))
         });
         let has_named_volume = volumes.iter().any(|(name, _)| !is_directory(name));
         let is_decisive = |name: &str| !is_directory(name) || volume_at_home.is_none() && !has_named_volume;

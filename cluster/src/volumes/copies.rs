@@ -75,7 +75,7 @@ fn follow_data(view: &View, inventory: &Inventory, copy: &VolumeCopy) -> Option<
         && !view.is_superseded(copy)
         && !is_in_use();
     let Some(holder) = may_follow.then(|| inventory.find_moved_data(view, copy)).flatten().filter(may_have_disk) else {
-        if node.is_none() && view.slots_keeping(copy).any(|(_, slot)| slot != 0) {
+        if node.is_none() && is_needed_by_replica(view, copy) {
             return Some(vec![data::edit_record(view, &copy.id, |data| data.set_problem(DataProblem::Missing))?]);
         }
         // The user has removed the volume of a removed service. A plan refreshes the inventory, so this comes before the next deploy.
@@ -95,9 +95,27 @@ fn follow_data(view: &View, inventory: &Inventory, copy: &VolumeCopy) -> Option<
         .volume_data(copy)
         .and_then(|old_data| data::edit_record(view, &new_copy.id, |new_data| new_data.clone_from(old_data)));
     let mut slots = view.recorded_users(copy);
-    slots.retain(|(service, slot)| service.volume_nodes.get(slot) == Some(&copy.node_id));
+    // A directory may be on several nodes, so a slot that also has a volume follows only that.
+    let has_volume = |(service, slot): &(&Service, u64)| {
+        view.copies_of_slot(&service.sample_task(*slot), node).iter().any(|it| !is_directory(&it.name))
+    };
+    slots.retain(|it| {
+        it.0.volume_nodes.get(&it.1) == Some(&copy.node_id) && !(is_directory(&copy.name) && has_volume(it))
+    });
     let pins = set_volume_nodes(slots, &holder.id);
     Some(edits.into_actions().chain(record_action).chain(pins).chain([remove_copy()]).collect())
+}
+
+/// Whether a replica has used the copy, or waits to take it over from a replica of another name.
+fn is_needed_by_replica(view: &View, copy: &VolumeCopy) -> bool {
+    let takes_over = |task: &Task| {
+        task.is_desired_to_run()
+            && copy.parsed_slots().any(|(_, slot)| slot != 0 && slot == task.slot)
+            && view.needed_names(task, None).contains(&copy.name)
+            && view.copies_of_slot(task, None).is_empty()
+    };
+    view.slots_keeping(copy).any(|(_, slot)| slot != 0)
+        || !view.is_superseded(copy) && view.unassigned_tasks().any(takes_over)
 }
 
 /// Records that these slots have their volumes on a node.

@@ -147,6 +147,13 @@ impl Oracle {
         std::iter::successors(Some(at.clone()), next).collect()
     }
 
+    /// Expects nothing of a slot that last ran under another name, on a node that `is_excluded`.
+    pub(super) fn forget_if_renamed(&mut self, slot: &Slot, service: &str, is_excluded: impl Fn(&str) -> bool) {
+        if let Some(data) = self.slots.get_mut(slot).filter(|it| it.service != service && is_excluded(&it.home.node)) {
+            data.expected = Files::default();
+        }
+    }
+
     pub(super) fn check_start(&mut self, slot: &Slot, found: &Files) {
         let Some(data) = self.slots.get(slot) else { return };
         if !found.includes(&data.expected) {

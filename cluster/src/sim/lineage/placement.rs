@@ -22,11 +22,12 @@ impl Swarm {
                         && other.is_on_its_node()
                 };
                 let mut owners = self.world.view.tasks_of_node(node).filter(|other| is_owner(other));
-                // A service that asks for its own copy need not join one that nobody has written to.
-                let label = self.world.view.services()[&task.service_id].data_label(None);
+                // Where a label asks for separate copies, a service need not join one that nobody has written to.
+                let mut users = self.world.view.services().values().filter(|it| self.may_mount(it.name(), name));
+                let is_separate = users.any(|it| it.data_label(None) == Some(DataLabel::Separate));
                 let volume = &self.hosts[*node].disk[name];
                 volume.is_imported && task.job_iteration.is_none()
-                    || (label != Some(DataLabel::Separate) || !volume.files.writes.is_empty())
+                    || (!is_separate || !volume.files.writes.is_empty())
                         && owners.any(|owner| owner.volume_names(None).contains(name))
             };
             let holders = self.hosts.keys().filter(|node| self.hosts[*node].disk.contains_key(name)).collect_vec();
@@ -36,9 +37,19 @@ impl Swarm {
             }
             let detail = format!("{} starts on {}, and {name} is on {meant:?}", task.slot_name(), task.node_id);
             let is_here = |node: &&String| task.node_id == node.as_str();
-            // A replica that needs a copy of its own takes none that its constraints exclude.
-            let is_allowed =
-                meant.iter().filter_map(|node| self.world.view.node(node)).any(task.spec.constraint_filter());
+            // A replica that needs a copy of its own takes none that its constraints exclude, or that another replica has got.
+            let is_free = |node: &&&String| {
+                !self
+                    .world
+                    .view
+                    .tasks_of_node(node)
+                    .any(|it| it.service_id == task.service_id && it.is_desired_to_run())
+            };
+            let is_allowed = meant
+                .iter()
+                .filter(is_free)
+                .filter_map(|node| self.world.view.node(node))
+                .any(task.spec.constraint_filter());
             let is_empty = self.hosts[task.node_id.as_str()].disk[name].files.writes.is_empty();
             if meant.iter().any(is_here) {
                 oracle.successes.push(FOUND_DATA);

@@ -24,7 +24,7 @@ use crate::dispatcher::status::apply_report;
 use crate::env::{AgentEnv, Random};
 use crate::inventory::collector::Collector;
 use crate::logs::LogBroker;
-use crate::model::{Cluster, ClusterSpec, ServiceSpec, Task, TaskReport, TaskState};
+use crate::model::{Cluster, ClusterSpec, DataLabel, ServiceSpec, Task, TaskReport, TaskState};
 use crate::sim::world::{Seeded, act};
 use crate::sim::{SECOND, World};
 use crate::store::{MemoryStore, Store, View, create, update};
@@ -305,6 +305,12 @@ impl Swarm {
             let found = &self.hosts[node].disk[&name].files;
             oracle.note(format!("{} starts on {node} with {name}  {:?}", task.slot_name(), found.writes));
             let slot = Slot::new(&self.location(node, &name), &task.service_annotations.name, task.slot);
+            // Under a new name, a `separate` service whose constraints exclude the earlier copy asks for a copy of its own.
+            let view = &self.world.view;
+            if view.services()[&task.service_id].data_label(None) == Some(DataLabel::Separate) {
+                let is_excluded = |home: &str| view.node(home).is_some_and(|it| !task.spec.constraint_filter()(it));
+                oracle.forget_if_renamed(&slot, &task.service_annotations.name, is_excluded);
+            }
             oracle.check_start(&slot, found);
             let is_twin = |other: &Arc<Task>| {
                 other.id != task.id && other.slot_name() == task.slot_name() && other.volume_names(None).contains(&name)
