@@ -289,15 +289,25 @@ impl Oracle {
         self.successes.push(EXPIRY);
     }
 
+    /// The slots that last wrote to a copy, also those of removed services.
+    pub(super) fn slots_last_at(&self, at: &Location) -> Vec<Slot> {
+        self.slots.iter().filter(|(_, data)| data.home == *at).map(|(slot, _)| slot.clone()).collect()
+    }
+
     /// Judges the snapshot that `latest` means for the slots of a copy.
     pub(super) fn check_latest(&mut self, slots: &[Slot], chosen: &Saved, snapshots: &[Saved], is_announced: bool) {
-        let is_theirs = |saved: &Saved| slots.iter().any(|slot| self.is_in_lineage(slot, saved));
+        // A drill may get what its original has made of the same data.
+        let continues_in_drill = |slot: &Slot| {
+            self.decisions.get(&slot.swarm) == Some(&false)
+                && self.slots.get(slot).is_some_and(|it| it.expected.is_related(&chosen.files))
+        };
+        let is_theirs = slots.iter().any(|slot| self.is_in_lineage(slot, chosen) || continues_in_drill(slot));
         let is_current = |saved: &&Saved| {
             let mut known = slots.iter().filter_map(|slot| self.slots.get(slot));
             saved.is_good && !saved.files.writes.is_empty() && known.any(|data| data.expected.includes(&saved.files))
         };
         let mut current = snapshots.iter().filter(is_current);
-        let problem = if is_theirs(chosen) {
+        let problem = if is_theirs {
             let newer = current.find(|saved| saved.instant > chosen.instant && !chosen.files.includes(&saved.files));
             newer.map(|newer| format!("although {} is newer", newer.entry.id))
         } else {

@@ -111,8 +111,9 @@ impl Operator {
             Some(id) => assert_eq!(set[0].entry.id, id),
             None => {
                 let is_announced = plan.notes.iter().any(|note| note.contains("other data"));
+                let earlier_slots = self.oracle.slots_last_at(&self.swarm.location(&copy.node_id, &copy.name));
                 self.oracle.check_latest(
-                    &self.swarm.slots_of(copy),
+                    &[self.swarm.slots_of(copy), earlier_slots].concat(),
                     &set[0],
                     &self.swarm.repository.snapshots(),
                     is_announced,
