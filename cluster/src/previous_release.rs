@@ -58,6 +58,9 @@ pub(crate) fn to_stored_form(object: &mut Object) {
         }
         Some(object::Object::Service(service)) => {
             details.update = service.update_status.as_mut().and_then(|it| it.details.take());
+            // To 0.3.0, no order means stop-first.
+            let specs = service.spec.iter_mut().chain(&mut service.previous_spec);
+            specs.flat_map(|it| it.update.iter_mut().chain(&mut it.rollback)).for_each(|it| it.has_no_order = false);
         }
         Some(object::Object::Node(node)) => {
             details.node_condition = node.status.as_mut().and_then(|it| it.condition.take()).unwrap_or_default();

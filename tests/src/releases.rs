@@ -139,7 +139,7 @@ impl Earlier {
             fs::write(&secret, "sesame")?;
             fs::write(&stack, STACK)?;
             node.skep(&["secret", "create", "password", &secret.to_string_lossy()]).ok();
-            node.skep(&["stack", "deploy", "-c", &stack.to_string_lossy(), "shop"]).ok();
+            node.skep(&["stack", "deploy", "-d", "-c", &stack.to_string_lossy(), "shop"]).ok();
             swarm::wait_running(node, "shop_app", 1);
         }
         if self.has_routes_and_backups {

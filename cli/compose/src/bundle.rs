@@ -35,6 +35,8 @@ pub struct Bundle {
     /// The base64-encoded contents of secrets and configs, keyed by `secrets.KEY` or `configs.KEY`.
     contents: BTreeMap<String, String>,
     warnings: Vec<(Option<Position>, String)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    blanks: Vec<crate::Blank>,
 }
 
 /// The values of a service after `env_file`, `label_file` and the caller's variables were applied.
@@ -72,6 +74,7 @@ impl Bundle {
             warnings: loaded_project.warnings.iter().map(pack_warning).collect(),
             document: file_names.pack(&project.tree),
             services: services.collect(),
+            blanks: project.blanks.clone(),
             contents: read_contents(project, read_file)?,
             file_names,
         })
@@ -100,6 +103,7 @@ impl Bundle {
             usual_name: Some(self.usual_name),
             environment: Environment::new(),
             include_dependent_values: Vec::new(),
+            blanks: self.blanks,
             service_files: ServiceFiles::Resolved(&self.services),
         };
         let mut project = Project::new(self.file_names.unpack(self.document)?, context, &mut Vec::new())?;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::Environment;
 use crate::location::{Error, Place, Result, Warning};
 use crate::node::{BYTES_MAX, Node, Value};
+use crate::{Blank, Environment};
 
 /// Maximum nesting depth of `${…}` expressions.
 const DEPTH_MAX: usize = 32;
@@ -18,11 +18,21 @@ pub(crate) struct Interpolation<'a> {
     is_discreet: bool,
     /// The bytes that variables have expanded to so far.
     expanded: usize,
+    /// The keys that lead to the current node.
+    path: Vec<String>,
+    blanks: Vec<Blank>,
 }
 
 impl<'a> Interpolation<'a> {
     pub(crate) fn new(environment: &'a Environment) -> Self {
-        Self { environment, missing: BTreeSet::new(), is_discreet: false, expanded: 0 }
+        Self {
+            environment,
+            missing: BTreeSet::new(),
+            is_discreet: false,
+            expanded: 0,
+            path: Vec::new(),
+            blanks: Vec::new(),
+        }
     }
 
     /// Omits the input from errors, for strings that may be passwords.
@@ -30,15 +40,18 @@ impl<'a> Interpolation<'a> {
         Self { is_discreet: true, ..Self::new(environment) }
     }
 
-    /// Interpolates every string in a document and returns the warnings.
+    /// Interpolates every string in a document and returns the warnings and the blanks.
     ///
     /// # Errors
     /// A `${` is not followed by a variable name, or a required variable is unset.
-    pub(crate) fn interpolate_document(environment: &'a Environment, document: &mut Node) -> Result<Vec<Warning>> {
+    pub(crate) fn interpolate_document(
+        environment: &'a Environment,
+        document: &mut Node,
+    ) -> Result<(Vec<Warning>, Vec<Blank>)> {
         let mut warnings = Vec::new();
         let mut interpolation = Self::new(environment);
         interpolation.interpolate_node(document, &mut warnings)?;
-        Ok(warnings)
+        Ok((warnings, interpolation.blanks))
     }
 
     fn interpolate_node(&mut self, node: &mut Node, warnings: &mut Vec<Warning>) -> Result<()> {
@@ -48,11 +61,18 @@ impl<'a> Interpolation<'a> {
                 self.interpolate_node(item, warnings).map_err(|error| error.prepend_path_key(&index.to_string()))
             }),
             Value::Map(map) => map.0.iter_mut().try_for_each(|entry| {
-                self.interpolate_node(&mut entry.value, warnings).map_err(|error| error.prepend_path_key(&entry.key))
+                self.path.push(entry.key.clone());
+                let result = self.interpolate_node(&mut entry.value, warnings);
+                self.path.pop();
+                result.map_err(|error| error.prepend_path_key(&entry.key))
             }),
             Value::Text(text) if !text.contains('$') => Ok(()),
             Value::Text(text) => {
                 *text = self.interpolate(text).map_err(|message| Error::at(&node.position, message))?;
+                if let (Some(variable), Some(section)) = (self.missing.first().cloned(), self.path.get(2).cloned()) {
+                    let (file, line) = (node.position.file.to_string(), node.position.line);
+                    self.blanks.push(Blank { variable, text: text.clone(), section, file, line });
+                }
                 warnings.extend(self.take_warnings(&node.position));
                 Ok(())
             }

@@ -15,6 +15,7 @@
 //! - **No key is silently dropped**: a key that is not in the specification is an error.
 //! - Parsing is bounded in depth and size, so a malicious file cannot exhaust resources.
 
+mod blanks;
 mod bundle;
 mod canonical;
 mod config;
@@ -44,6 +45,7 @@ mod text;
 pub mod values;
 mod yaml;
 
+pub use blanks::Blank;
 pub use bundle::Bundle;
 pub use config::Config;
 pub(crate) use load::load_env_files;

@@ -95,6 +95,7 @@ pub(crate) fn load_tree<'a>(
         defers_variables,
         project_environment: Environment::new(),
         include_dependent_values: Vec::new(),
+        blanks: Vec::new(),
         warnings: Vec::new(),
         includes: Includes::default(),
         copied: TreeSize::default(),
@@ -113,6 +114,7 @@ pub(crate) fn load_tree<'a>(
     Ok((
         tree,
         project::LoadContext {
+            blanks: loader.blanks,
             request,
             name,
             usual_name,
@@ -188,6 +190,7 @@ pub(crate) struct Loader<'a> {
     /// The project's variables, without those that includes add.
     pub(crate) project_environment: Environment,
     include_dependent_values: Vec<crate::Place>,
+    blanks: Vec<crate::Blank>,
     pub(crate) warnings: Vec<Warning>,
     pub(crate) includes: Includes,
     /// The total size of the nodes that `extends` and `include` have copied so far.
@@ -259,7 +262,9 @@ impl Loader<'_> {
         let mut documents = yaml::parse_documents(&file, &read_file(self.request, path)?)?;
         for document in &mut documents {
             if !self.request.is_raw {
-                self.warnings.extend(Interpolation::interpolate_document(environment, document)?);
+                let (warnings, blanks) = Interpolation::interpolate_document(environment, document)?;
+                self.warnings.extend(warnings);
+                self.blanks.extend(blanks);
                 self.warnings.extend(short_syntax::unknown_volume_option_warnings(document));
             }
             if self.defers_variables {

@@ -40,6 +40,7 @@ pub struct Project {
     pub configs: BTreeMap<String, Blob>,
     pub(crate) environment: Environment,
     pub(crate) tree: Node,
+    pub(crate) blanks: Vec<crate::Blank>,
     /// The contents of secrets and configs, if the project was loaded on another machine.
     pub(crate) bundled_contents: Option<BTreeMap<String, Vec<u8>>>,
     /// The position of each service in `tree`, whose maps are searched linearly.
@@ -70,6 +71,7 @@ pub(crate) struct LoadContext<'a> {
     pub(crate) environment: Environment,
     /// The values that were not interpolated, and need a variable from the env file of an `include`.
     pub(crate) include_dependent_values: Vec<Place>,
+    pub(crate) blanks: Vec<crate::Blank>,
     pub(crate) service_files: ServiceFiles<'a>,
 }
 
@@ -98,7 +100,7 @@ impl LoadContext<'_> {
 
 impl Project {
     pub(crate) fn new(mut tree: Node, context: LoadContext<'_>, warnings: &mut Vec<Warning>) -> Result<Self> {
-        let LoadContext { request, name, usual_name, environment, .. } = context.clone();
+        let LoadContext { request, name, usual_name, environment, blanks, .. } = context.clone();
         if !request.is_raw {
             crate::enums::normalize_enum_values(&mut tree)?;
         }
@@ -132,6 +134,7 @@ impl Project {
             environment,
             positions: service_entries(&tree).iter().map(|entry| entry.key.clone()).zip(0..).collect(),
             tree,
+            blanks,
             bundled_contents: None,
             is_raw: request.is_raw,
         };

@@ -398,7 +398,7 @@ pub(crate) struct UpdateFlags {
     /// Duration after each task update to monitor for failure (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub update_monitor: Option<i64>,
-    /// Update order ("start-first", "stop-first") (default "stop-first")
+    /// Update order ("start-first", "stop-first"); by default a stateless server starts first
     #[arg(long, value_name = "string")]
     pub update_order: Option<String>,
     /// Maximum number of tasks updated simultaneously (0 to update all at once) (default 1)
@@ -424,7 +424,7 @@ pub(crate) struct RollbackFlags {
     /// Duration after each task rollback to monitor for failure (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub rollback_monitor: Option<i64>,
-    /// Rollback order ("start-first", "stop-first") (default "stop-first")
+    /// Rollback order ("start-first", "stop-first"); by default a stateless server starts first
     #[arg(long, value_name = "string")]
     pub rollback_order: Option<String>,
     /// Maximum number of tasks rolled back simultaneously (0 to roll back all at once) (default 1)
@@ -584,18 +584,12 @@ pub(crate) struct PortForward {
 /// The flags that limit a wait for services.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct WaitLimits {
-    /// Wait, and exit with 1 if a service makes no progress for this long; 0 for no limit (ns|us|ms|s|m|h)
+    /// Exit with 1 if a service makes no progress for this long; 0 for no limit (ns|us|ms|s|m|h) (default 5m)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub progress_timeout: Option<i64>,
     /// Wait at most this long, and then exit with 1 (ns|us|ms|s|m|h)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub timeout: Option<i64>,
-}
-
-impl WaitLimits {
-    pub(crate) fn is_set(&self) -> bool {
-        self.timeout.is_some() || self.progress_timeout.is_some()
-    }
 }
 
 /// `service scale`

@@ -113,7 +113,8 @@ fn change_version_and_wait(
         let swarm = node.engine().swarm().await?;
         let new_version = change_version(&swarm).await?;
         output::print_line(name)?;
-        let options = converge::WaitOptions::without_deploy(flags.quiet, &flags.limits);
+        let options =
+            converge::WaitOptions { strict: true, ..converge::WaitOptions::without_deploy(flags.quiet, &flags.limits) };
         converge::wait_unless_detached(&swarm, &new_version.services, flags.detach, options).await?;
         Ok(0)
     })

@@ -215,7 +215,10 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     };
     change.check()?;
     let is_drain = args.availability.as_ref().is_some_and(|availability| availability.eq_ignore_ascii_case("drain"));
-    let should_wait = args.wait || args.timeout.is_some() || change.drain_mode != DrainMode::Keep;
+    // A demoted manager may no longer answer.
+    let should_wait = args.wait.unwrap_or(is_drain && args.role.is_none())
+        || args.timeout.is_some()
+        || change.drain_mode != DrainMode::Keep;
     ensure!(
         is_drain || !should_wait,
         "--wait, --timeout, --move-volumes and --stop-tasks require --availability drain"
@@ -226,15 +229,13 @@ fn update_node(node: &Node, args: &Update) -> Result<i32> {
     );
     context::block_on_current_thread(async {
         let swarm = node.engine().swarm().await?;
-        let drain_watch = if is_drain { Some(swarm.watch_drain(&args.node).await?) } else { None };
+        let drain_watch = if should_wait { Some(swarm.watch_drain(&args.node).await?) } else { None };
         swarm.change_node(&args.node, &change).await?;
         match drain_watch {
-            Some(watch) if should_wait => Ok(swarm
+            Some(watch) => Ok(swarm
                 .wait_for_drain(watch, args.timeout.and_then(positive_duration), &mut |line| eprintln!("{line}"))
                 .await?),
-            // A demoted manager may no longer answer.
-            Some(watch) if args.role.is_none() => Ok(swarm.check_drain(watch).await?),
-            _ => Ok(()),
+            None => anyhow::Ok(()),
         }
     })?;
     output::print_line(&args.node)?;

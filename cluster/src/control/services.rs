@@ -9,7 +9,7 @@ use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::group_commit::WriteScope;
-use super::updates::{abort_update, promote_canary, rollback_error, start_rollback, with_new_spec};
+use super::updates::{abort_update, promote_canary, roll_back_code, rollback_error, with_new_spec};
 use super::{ControlService, Stream, logins, out_of_sequence_error, refs, spec};
 use crate::allocator;
 use crate::allocator::AddressCache;
@@ -115,7 +115,7 @@ impl ControlService {
                 } else if request.abort {
                     abort_update(view, &stored_service, now_ns)?
                 } else if request.rollback {
-                    start_rollback(view, &stored_service, now_ns, "manually requested rollback")?
+                    roll_back_code(view, &stored_service, now_ns)?
                 } else {
                     let mut new_spec = new_spec.clone()?;
                     registry_login = logins::store_credentials(view, &mut new_spec, || self.env.random.id(), now_ns)?;

@@ -355,9 +355,8 @@ async fn new_secret_version_updates_only_services_that_pin_a_version() {
     let version = store.view().services().get(changed.service_ids[0].as_str()).unwrap().meta.version;
     let rollback_request =
         UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
-    control.update_service(Request::new(rollback_request)).await.unwrap();
-    assert_eq!(version_of("rolls"), 1);
-    assert_eq!((change("2".into()).await, version_of("rolls")), (changed, 2), "the same again reaches who went back");
+    assert_eq!(kind(control.update_service(Request::new(rollback_request)).await), Some(Conflict));
+    assert_eq!(version_of("rolls"), 2);
     assert_eq!(roll_back(0).await.unwrap().version, 1);
     assert_eq!(version_of("rolls"), 1);
     assert_eq!(kind(roll_back(7).await), Some(NotFound));
@@ -433,19 +432,15 @@ async fn secret_version_is_retained_while_a_task_uses_it() {
 }
 
 #[tokio::test]
-async fn service_rollback_to_older_secret_version_clears_the_in_place_flag() {
+async fn service_rollback_keeps_a_secret_that_has_changed_in_place() {
     let (control, store) = with_users_of_a_secret().await;
     for data in [2, 3] {
         change_secret(&control, data, "signal=HUP").await;
     }
-    for expected in [(2, false), (3, true)] {
-        let version = service_called(&store, "rolls").meta.version;
-        let rollback_request =
-            UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
-        control.update_service(Request::new(rollback_request)).await.unwrap();
-        let secret = service_called(&store, "rolls").spec.task.container.secrets[0].clone();
-        assert_eq!((secret.version, secret.in_place), expected);
-    }
+    let version = service_called(&store, "rolls").meta.version;
+    let request = UpdateServiceRequest { r#ref: "rolls".into(), version, rollback: true, ..Default::default() };
+    assert_eq!(kind(control.update_service(Request::new(request)).await), Some(Conflict));
+    assert_eq!(service_called(&store, "rolls").spec.task.container.secrets[0].version, 3);
 }
 
 #[tokio::test]

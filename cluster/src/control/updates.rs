@@ -308,13 +308,32 @@ pub(super) fn abort_update(view: &View, stored_service: &Service, now_ns: i64) -
     }
 }
 
+/// The service with a rollback started that changes only code: it keeps its secrets' values, and the data of a completed update.
+pub(super) fn roll_back_code(view: &View, stored_service: &Service, now_ns: i64) -> Result<Service, Error> {
+    let (mut service, name) = (stored_service.clone(), stored_service.name());
+    let (current, is_completed) = (&stored_service.spec, stored_service.phase() == Phase::Idle);
+    if let Some(previous) = &mut service.previous_spec {
+        let was_changed = *previous != *current;
+        for reference in previous.task.container.secrets.iter_mut().filter(|it| !it.updates_in_running_task()) {
+            let in_use = current.task.container.secrets.iter().find(|it| it.blob_id == reference.blob_id);
+            let stored_version = || view.blobs().get(reference.blob_id.as_str()).map(|blob| blob.version);
+            let version = in_use.map(|it| it.version).filter(|it| *it != 0).or_else(stored_version);
+            reference.version = version.unwrap_or(reference.version);
+        }
+        if was_changed && previous.has_same_settings(current) {
+            return Err(Error::conflict(format!(
+                "the last update of service {name} changed only a secret's value, which a rollback keeps: use `skep secret rollback`"
+            )));
+        }
+        if let Some(refusal) = view.rollback_refusal(stored_service, previous).filter(|_| is_completed) {
+            return Err(Error::conflict(refusal));
+        }
+    }
+    start_rollback(view, &service, now_ns, "manually requested rollback")
+}
+
 /// The service with a rollback to its previous spec started.
-pub(super) fn start_rollback(
-    view: &View,
-    stored_service: &Service,
-    now_ns: i64,
-    message: &str,
-) -> Result<Service, Error> {
+fn start_rollback(view: &View, stored_service: &Service, now_ns: i64, message: &str) -> Result<Service, Error> {
     let Some(mut previous_spec) = stored_service.previous_spec.clone() else {
         return Err(Error::conflict(format!(
             "service {} does not have a previous spec: it was never updated, or its update was rolled back",

@@ -112,7 +112,10 @@ impl<'a> DataMap<'a> {
         let choose = |(slot, (task, volumes)): (u64, (&Task, Places<'_, 'a>))| {
             let is_guess = service.node_holding_slot_volumes(slot).is_none()
                 && volumes.iter().flat_map(|(_, places)| places).all(|it| it.is_unowned());
-            let wait = is_guess.then(|| self.keep_waiting(task)).flatten();
+            let wait = is_guess
+                .then(|| self.keep_waiting(task))
+                .flatten()
+                .or_else(|| self.yield_to_waiting_task(service, &volumes));
             Some((slot, wait.or_else(|| self.reconcile(service, task, volumes))?))
         };
         let slots = Vec::from_iter(meant_by_slot.keys().copied());
@@ -139,6 +142,18 @@ impl<'a> DataMap<'a> {
         let host = nodes.find(|node| is_allowed(node) && !has_reported(node))?.hostname();
         Some(Choice::Wait(format!(
             "its volumes may be on {host}, which is down: start it, or run `skep node rm {host}`"
+        )))
+    }
+
+    /// A further replica of a running service does not take a removed service's copy while another service waits for a choice of it.
+    fn yield_to_waiting_task(&self, service: &Service, volumes: &Places<'_, 'a>) -> Option<Choice<'a>> {
+        let is_left = |it: &&Location<'a>| it.users.is_empty() && !it.is_unowned();
+        let (name, _) =
+            volumes.iter().find(|(_, places)| !service.volume_nodes.is_empty() && places.iter().any(is_left))?;
+        let mut others = self.writers_of(name).filter(|it| it.volume_nodes.is_empty());
+        let other = others.find(|it| self.view.tasks_of_service(&it.id).any(|task| waits_for_data(task)))?.name();
+        Some(Choice::Wait(format!(
+            "service {other} may need the same copy of volume {name}: see `skep service ps {other}`"
         )))
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use itertools::Itertools;
+
 use super::locations::{DataMap, Location};
 use crate::api::{FoundVolume, Storage};
 use crate::model::{DataLabel, DataSource, Mode, Node, NodeId, Service, Task, is_directory};
@@ -70,7 +72,14 @@ impl<'a> DataMap<'a> {
                     .iter()
                     .any(|(user, slot)| is_replica(user, *slot) && self.writers_of(name).any(|it| it.id == user.id))
             };
-            locations.iter().filter(|it| !it.is_outdated).filter(has_replica).nth(1).is_some()
+            let copies = || locations.iter().filter(|it| !it.is_outdated);
+            // So have the replicas of a service that was removed.
+            let removed_slots = copies().filter(|it| it.may_have_files).flat_map(|it| {
+                let removed =
+                    it.slots.iter().filter(|(user, slot)| *slot != 0 && self.view.existing_service(user).is_none());
+                removed.map(|(user, _)| (*user, it.node_id))
+            });
+            copies().filter(has_replica).nth(1).is_some() || !removed_slots.unique().map(|(user, _)| user).all_unique()
         };
         match label {
             _ if source.depends_on_node => Sharing::PerReplica,

@@ -13,7 +13,7 @@ use super::{
 use crate::api::{ServiceCheck, ServiceOutcome};
 
 /// The default limit on time without progress. A new task also has this long to listen on the port of a route.
-pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 180 * SECOND_NS;
+pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 300 * SECOND_NS;
 
 /// The warning that a port tunnel sends if the task's server listens only on loopback, where the HTTP proxy cannot reach it. The text is
 /// part of the protocol.
@@ -63,6 +63,13 @@ impl<'a> ServiceTasks<'a> {
             if newest_by_slot.get(&task.task_slot()).is_none_or(|slot_task| rank_task(slot_task) <= rank_task(task)) {
                 newest_by_slot.insert(task.task_slot(), task);
             }
+        }
+        // Until a slot's next run begins, the run that has done its work stands for it.
+        for &(task, _) in self.tasks.iter().filter(|(task, _)| task.has_done_its_work()) {
+            let is_next_run = |next: &&mut &Task| {
+                next.desired_state == TaskState::Ready && next.failures == 0 && next.spec == task.spec
+            };
+            newest_by_slot.get_mut(&task.task_slot()).filter(is_next_run).into_iter().for_each(|next| *next = task);
         }
         // Skip a node that no longer meets a global service's constraints: it has only old tasks from the task history.
         newest_by_slot
@@ -117,7 +124,7 @@ impl<'a> ServiceTasks<'a> {
                 .all(|(task, node)| node.is_some_and(|it| self.service.update_skips_slot(&task.task_slot(), it)))
     }
 
-    /// Whether the task ended by itself or with its node, and its restart policy will not replace it.
+    /// Whether the task has done its work, or has ended by itself or with its node and its restart policy will not replace it.
     pub fn is_finished_without_restart(&self, task: &Task) -> bool {
         let policy = task.spec.restart;
         let has_restart_limit = policy.is_some_and(|restart_policy| {
@@ -128,7 +135,7 @@ impl<'a> ServiceTasks<'a> {
         // A task that lacks the service's current settings may still be retried.
         (runs_once || task.has_exited())
             && !task.is_desired_to_run()
-            && has_restart_limit
+            && (has_restart_limit || task.has_done_its_work())
             && task.spec == self.service.spec.task
     }
 
@@ -137,13 +144,23 @@ impl<'a> ServiceTasks<'a> {
         if self.are_all_outdated() {
             return Some(("no task is updated until its node takes tasks again: see `skep node ls`".into(), None));
         }
+        if let Some((task, node)) = self.tasks.iter().find_map(|&(task, node)| {
+            let node = node.filter(|it| !it.is_down() && !it.may_take_tasks())?;
+            (task.is_running_as_desired() && is_dirty(self.service, task, Some(node))).then_some((task, node))
+        }) {
+            let (id, host) = (&task.id, node.hostname());
+            return Some((
+                format!("task {id} keeps its old version, because {host} takes no new tasks: see `skep node ls`"),
+                None,
+            ));
+        }
         self.newest_per_slot().into_values().find_map(|task| {
             let (id, reason) = (&task.id, task.end_reason());
             let cause = if let Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated) = task.error_reason()
             {
                 let reason = reason.trim_start_matches(NOT_ADJUSTED);
                 format!("task {id} still runs with its old settings: {reason}; change that, or roll it back")
-            } else if task.state() != TaskState::Complete && self.is_finished_without_restart(task) {
+            } else if !task.has_done_its_work() && self.is_finished_without_restart(task) {
                 format!("task {id} has failed, and its restart policy does not restart it: {reason}")
             } else {
                 return None;

@@ -114,6 +114,20 @@ impl FreeResources {
         }
     }
 
+    /// Reverses [`Self::reserve_for_task`].
+    pub(crate) fn release_from_task(&mut self, task: &Task) {
+        let reservation = &task.spec.resources.reservations;
+        self.nano_cpus += reservation.nano_cpus;
+        self.memory_bytes += reservation.memory_bytes;
+        let assigned_units = task.assigned_resources.as_ref().unwrap_or(reservation);
+        for (kind, count) in &assigned_units.generic {
+            *self.counted.entry(kind.clone()).or_default() += count;
+        }
+        for (kind, units) in &assigned_units.named {
+            self.named_units.entry(kind.clone()).or_default().extend(units.names.iter().cloned());
+        }
+    }
+
     /// The generic resources that a task with this reservation gets: the first names that are free, or a count. `None`
     /// when it reserves none.
     pub(crate) fn select_generic_resources(&self, reservation: &Resources) -> Option<Resources> {

@@ -119,7 +119,7 @@ pub struct TaskSpec {
 impl TaskSpec {
     /// Whether the task writes to volumes or directories that may be shared. Their backing storage is unknown here, so
     /// two concurrent tasks might write to the same files.
-    fn writes_shared_mounts(&self) -> bool {
+    pub(crate) fn writes_shared_mounts(&self) -> bool {
         let is_shared_mount = |mount: &Mount| {
             matches!(mount.r#type(), MountType::Bind | MountType::Volume)
                 && !mount.source.is_empty()
@@ -319,8 +319,34 @@ impl Task {
 
     /// When the task last made progress towards running, in nanoseconds since the epoch; `None` if it is running or is not meant to run.
     pub(crate) fn last_progress_ns(&self) -> Option<i64> {
-        let is_starting = self.desired_state == TaskState::Running && self.state() < TaskState::Running;
+        let is_starting = self.desired_state == TaskState::Running && self.state() < TaskState::Running
+            || self.waits_only_for_predecessor() && self.state() < TaskState::Ready;
         is_starting.then(|| self.applied_at_ns().max(self.waits_since_ns()))
+    }
+
+    /// Whether nothing but an earlier task of its slot keeps the task from starting once it is prepared.
+    pub(crate) fn waits_only_for_predecessor(&self) -> bool {
+        self.desired_state == TaskState::Ready && self.waits_for.is_empty() && self.not_before_ns == 0
+    }
+
+    /// Whether the task's spec or its image has a health check.
+    pub(crate) fn has_health_check(&self) -> bool {
+        self.status.container.as_ref().is_some_and(|it| it.health() != super::ContainerHealth::Unknown)
+            || self
+                .spec
+                .container
+                .health_check
+                .as_ref()
+                .and_then(|it| it.test.first())
+                .is_some_and(|kind| kind != "NONE")
+    }
+
+    /// Whether the task has exited with 0, and is not meant to serve: it has no port, route or health check.
+    pub(crate) fn has_done_its_work(&self) -> bool {
+        self.state() == TaskState::Complete
+            && self.endpoint.ports.is_empty()
+            && self.endpoint.route_ports.is_empty()
+            && !self.has_health_check()
     }
 
     /// The task's observed state.

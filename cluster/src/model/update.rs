@@ -25,6 +25,8 @@ pub struct UpdateConfig {
     pub max_failure_ratio: f32,
     /// Whether the new task starts before or after the old one stops.
     pub order: UpdateOrder,
+    /// Whether the client has set no order. A service that can run twice then starts first.
+    pub has_no_order: bool,
     /// Nanoseconds without progress after which a new task counts as failed; 0: no deadline.
     pub progress_deadline_ns: i64,
     /// Number of tasks updated before the update waits for promotion; 0: no canary.
@@ -104,7 +106,8 @@ impl Service {
         let build_active_phase = |rollback| {
             let starts_first = rollback && self.update_details().is_some_and(|details| details.starts_first);
             let order = if starts_first { UpdateOrder::StartFirst } else { UpdateOrder::default() };
-            let sequential_config = || UpdateConfig { parallelism: 1, order, ..UpdateConfig::default() };
+            let sequential_config =
+                || UpdateConfig { parallelism: 1, order, has_no_order: !starts_first, ..UpdateConfig::default() };
             let config = if rollback { self.spec.rollback } else { self.spec.update };
             Phase::Active { config: config.unwrap_or_else(sequential_config), rollback }
         };

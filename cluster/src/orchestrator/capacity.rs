@@ -56,7 +56,11 @@ impl OverCapacity {
 fn tasks_over_capacity(view: &View, node: &NodeId) -> BTreeMap<TaskId, ServiceId> {
     let mut evicted_tasks = BTreeMap::new();
     let Some(total_resources) = view.nodes().get(node).and_then(|node| node.resources()) else { return evicted_tasks };
-    let active_tasks = || view.tasks_of_node(node).filter(|t| t.is_desired_to_run() && t.is_on_its_node());
+    // A task that waits for its predecessor gets that one's resources.
+    let active_tasks = || {
+        view.tasks_of_node(node)
+            .filter(|t| t.is_desired_to_run() && t.is_on_its_node() && !t.waits_only_for_predecessor())
+    };
     let mut free_resources = FreeResources::from_total(total_resources);
     let mut task_fits_node = |task: &Arc<Task>| {
         let has_capacity = free_resources.has_capacity_for(task);

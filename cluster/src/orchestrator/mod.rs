@@ -20,6 +20,7 @@ pub(crate) mod restart;
 mod schedule;
 mod single;
 pub(crate) mod slots;
+mod succession;
 pub(crate) mod task;
 pub(crate) mod update;
 mod volumes;

@@ -5,19 +5,16 @@
 //! the old task's node is drained, or its state is unknown (node down, or no report for
 //! [`super::slots::STOP_WAIT_NS`]).
 
-use std::sync::Arc;
-
 use super::drain::{self, DisruptionBudget};
 use super::order::StartOrder;
 use super::single::{self, Occupant};
 use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
-use super::{Context, relocate, shutdown_task_action, volumes};
+use super::{Context, relocate, shutdown_task_action, succession};
 use crate::api::StoreAction;
 use crate::model::{
-    Mode, Node, NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, UpdateOrder,
-    constraints, updated_in_place,
+    NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, constraints, updated_in_place,
 };
 use crate::reconciler::{Decision, IdSource};
 use crate::store::update;
@@ -117,9 +114,11 @@ pub(super) fn reconcile_slot(
 ) -> Vec<StoreAction> {
     let active_tasks: Vec<&Task> = slot.active_tasks().collect();
     if inputs.replace {
-        return replace_slot_task_for_update(context, service, slot, inputs.order, ids);
+        return succession::begin(context, service, slot, inputs.order, ids);
     }
-    if let Some(actions) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids) {
+    if let Some(actions) = discard_outdated_held_tasks(context, service, slot, inputs.order, ids)
+        .or_else(|| succession::restore_previous_version(context, service, slot, ids))
+    {
         return actions;
     }
     let Some((newest_task, older_tasks)) = active_tasks.split_last() else {
@@ -167,6 +166,9 @@ pub(super) fn reconcile_slot(
     }
     if let Some(actions) = relocate::plan_task_move(context, service, &slot.id, newest_task, older_tasks, ids, decision)
     {
+        return actions;
+    }
+    if let Some(actions) = succession::advance(context, service, newest_task, older_tasks) {
         return actions;
     }
     if newest_task.state() == TaskState::Ready
@@ -225,7 +227,7 @@ fn discard_outdated_held_tasks(
     match actions.len() {
         0 => None,
         discarded_count if discarded_count < slot.active_tasks().count() => Some(actions),
-        _ => Some(replace_slot_task_for_update(context, service, slot, start_order, ids)),
+        _ => Some(succession::begin(context, service, slot, start_order, ids)),
     }
 }
 
@@ -273,63 +275,6 @@ fn restart_ended_slot_if_due(
     let create_action =
         is_restart_due.then(|| create_task_action(new_replacement_task(context, service, slot, &updated_task, ids)));
     std::iter::once(update(updated_task)).chain(create_action).collect()
-}
-
-/// Whether the update in progress starts a slot's new task while the old one runs. If both need the same host port, `max_replicas_per_node`
-/// capacity or guarded volume, the old one must stop first.
-fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let update_order = service.phase().config().map_or(UpdateOrder::StopFirst, |config| config.order);
-    let desired_ports: Vec<_> = service.spec.endpoint.host_ports().collect();
-    let has_port_conflict = |task: &Task| task.host_ports().any(|port| desired_ports.contains(&port));
-    let may_overlap = !service.spec.task.single && !slot.active_tasks().any(has_port_conflict);
-    update_order == UpdateOrder::StartFirst
-        && slot.has_running_task()
-        && may_overlap
-        && !volumes::would_have_two_writers(service, slot)
-        && !is_blocked_by_max_replicas(context, service, slot)
-}
-
-/// Returns whether `max_replicas_per_node` prevents starting a replacement before this replica's current task stops. This happens when the
-/// eligible nodes are all at the limit and the current task runs on one of them.
-fn is_blocked_by_max_replicas(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> bool {
-    let placement = &service.spec.task.placement;
-    let (Mode::Replicated(replicas), per_node_limit @ 1..) = (service.spec.mode, placement.max_replicas_per_node)
-    else {
-        return false;
-    };
-    let (rules, nodes) = (constraints::parse_stored_constraints(&placement.constraints), context.view.nodes());
-    let is_eligible = |node: &&Arc<Node>| node.may_take_tasks() && rules.iter().all(|rule| rule.matches(node));
-    if let Some(volume_node) =
-        slot.current_task().and_then(|task| nodes.get(service.node_holding_slot_volumes(task.slot)?))
-    {
-        let tasks_on_node = context
-            .view
-            .tasks_of_node(&volume_node.id)
-            .filter(|task| task.service_id == service.id && task.is_desired_to_run());
-        return rules.iter().all(|rule| rule.matches(volume_node)) && tasks_on_node.count() as u64 >= per_node_limit;
-    }
-    let capacity = per_node_limit.saturating_mul(nodes.values().filter(is_eligible).count() as u64);
-    capacity <= service.effective_replicas(replicas)
-        && slot.active_tasks().filter_map(|task| nodes.get(&task.node_id)).any(|it| is_eligible(&it))
-}
-
-fn replace_slot_task_for_update(
-    context: &Context<'_>,
-    service: &Service,
-    slot: &Slot<'_>,
-    start_order: &StartOrder,
-    ids: IdSource<'_>,
-) -> Vec<StoreAction> {
-    let start_first = uses_start_first_order(context, service, slot);
-    // With `--update-order start-first`, leave running tasks up for now and stop only the tasks that are not running. Otherwise stop all of
-    // the replica's tasks.
-    let tasks_to_stop = slot.active_tasks().filter(|t| !start_first || t.state() != TaskState::Running);
-    let mut actions: Vec<_> = tasks_to_stop.map(|t| shutdown_task_action(t, context.now_ns)).collect();
-    let must_wait = !start_first && slot.tasks.iter().any(|t| task_may_still_run(context.view, t));
-    actions.push(create_task_action(
-        start_order.hold_task_for_dependencies(new_task_for_slot(context, service, &slot.id, must_wait, ids)),
-    ));
-    actions
 }
 
 /// Creates the replacement for `old_task`. It starts after a delay if `old_task` failed, and only once the slot's other tasks

@@ -10,12 +10,18 @@ use skep_common::duration::{self, SECOND_NS};
 use super::slots::Slot;
 use super::{Context, drain};
 use crate::model::{
-    MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, Task, TaskSlot, TaskState, UpdateConfig,
-    UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement, updated_in_place,
+    MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, SlotState, Task, TaskSlot, TaskState,
+    UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement,
+    updated_in_place,
 };
 use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, ports_to_open};
 use crate::store::{ServiceGroup, View};
+
+/// For how long after its completion a crash loop still fails an update.
+const CRASH_WATCH_NS: i64 = 300 * SECOND_NS;
+pub(crate) const KEEPS_NEW_VERSION: &str =
+    "it keeps the new image, because that has run on its volume and the old one may not read the data";
 
 /// Returns the slots to replace now, or the service with its update moved to another phase.
 pub(crate) fn plan_rolling_update(
@@ -48,12 +54,21 @@ pub(crate) fn plan_rolling_update(
             let status = status.in_progress(was_rolled_back);
             (BTreeSet::new(), Some(Service { update_status: Some(status), ..service.clone() }))
         }
-        Phase::Idle => (BTreeSet::new(), mark_in_place_update_completed(context, service)),
+        Phase::Idle => {
+            let late_failure = apply_failure_action_late(context, service, slots());
+            (BTreeSet::new(), late_failure.or_else(|| mark_in_place_update_completed(context, service)))
+        }
         Phase::Active { config, rollback: is_rollback } => {
             let slot_progress: Vec<SlotProgress<'_>> = slots()
                 .map(|slot| SlotProgress::evaluate(context, service, slot, &config, is_outdated(slot)))
                 .collect();
-            if let Some(updated_service) = apply_failure_action(context, service, &slot_progress, &config, is_rollback)
+            let failed_tasks = Vec::from_iter(slot_progress.iter().filter_map(|it| it.failure));
+            // During a canary, the failure ratio counts only the attempted slots.
+            let is_counted =
+                |it: &&SlotProgress<'_>| it.dirty && service.unpromoted_canary_count().is_none() || it.attempted;
+            let slot_count = slot_progress.iter().filter(is_counted).count();
+            if let Some(updated_service) =
+                apply_failure_action(context, service, &failed_tasks, slot_count, &config, is_rollback)
             {
                 return (BTreeSet::new(), Some(updated_service));
             }
@@ -152,7 +167,7 @@ impl<'a> SlotProgress<'a> {
         let failure = attempted_tasks
             .iter()
             .copied()
-            .find(|slot_task| failed_within_monitor_period(slot_task, monitor_period_ns) || missed_deadline(slot_task));
+            .find(|slot_task| has_failed_in_update(context, service, slot, slot_task) || missed_deadline(slot_task));
         let last_attempt = attempted_tasks.last().copied();
         // A task that was abandoned with its node never reports its end.
         let has_ended = |slot_task: &Task| slot_task.state() > TaskState::Running || !slot_task.is_desired_to_run();
@@ -226,6 +241,7 @@ fn failure_monitoring_deadline(slot: &Slot<'_>, task: &Task, monitor_ns: i64, no
 fn failed_within_monitor_period(task: &Task, monitor_ns: i64) -> bool {
     matches!(task.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
         && !task.was_ended_by_platform()
+        && !task.has_done_its_work()
         && (task.status.running_at_ns == 0 || task.applied_at_ns() - task.status.running_at_ns <= monitor_ns)
 }
 
@@ -237,17 +253,55 @@ pub(super) fn task_progress_deadline_ns(task: &Task, config: &UpdateConfig) -> O
         .map(|progress_ns| progress_ns.saturating_add(config.progress_deadline_ns))
 }
 
+/// Whether a task that an update has created has ended too soon, or as part of a crash loop.
+pub(super) fn has_failed_in_update(context: &Context<'_>, service: &Service, slot: &Slot<'_>, task: &Task) -> bool {
+    let is_rollback = service.has_rollback_status();
+    let config = if is_rollback { service.spec.rollback } else { service.spec.update };
+    failed_within_monitor_period(task, config.and_then(|it| it.monitor_ns).unwrap_or(MONITOR_DEFAULT_NS))
+        || is_last_crash(context, slot, task)
+}
+
+/// Whether the task has just ended, and its slot is in a crash loop.
+fn is_last_crash(context: &Context<'_>, slot: &Slot<'_>, task: &Task) -> bool {
+    task.is_desired_to_run()
+        && task.has_failed()
+        && !task.has_done_its_work()
+        && SlotState::of(task, &slot.tasks, context.now_ns).is_crash_loop()
+}
+
+/// Applies the failure action to an update that has just completed, if its tasks are in a crash loop.
+fn apply_failure_action_late<'a>(
+    context: &Context<'_>,
+    service: &Service,
+    slots: impl Iterator<Item = &'a Slot<'a>>,
+) -> Option<Service> {
+    let status = service.update_status.as_ref().filter(|status| {
+        status.state == UpdateState::Completed && context.now_ns.saturating_sub(status.completed_at_ns) < CRASH_WATCH_NS
+    })?;
+    service.previous_spec.as_ref().filter(|previous| requires_replacement(previous, &service.spec))?;
+    let crashes = Vec::from_iter(slots.map(|slot| {
+        slot.current_task()
+            .filter(|task| task.spec_version >= status.since_version && is_last_crash(context, slot, task))
+    }));
+    let failed_tasks = Vec::from_iter(crashes.iter().copied().flatten());
+    apply_failure_action(
+        context,
+        service,
+        &failed_tasks,
+        crashes.len(),
+        &service.spec.update.unwrap_or_default(),
+        false,
+    )
+}
+
 fn apply_failure_action(
     context: &Context<'_>,
     service: &Service,
-    progress: &[SlotProgress<'_>],
+    failed_tasks: &[&Task],
+    slot_count: usize,
     config: &UpdateConfig,
     is_rollback: bool,
 ) -> Option<Service> {
-    let failed_tasks: Vec<&Task> = progress.iter().filter_map(|p| p.failure).collect();
-    // During a canary, the failure ratio counts only the attempted slots.
-    let slot_count =
-        progress.iter().filter(|p| p.dirty && service.unpromoted_canary_count().is_none() || p.attempted).count();
     #[allow(clippy::cast_precision_loss)]
     let failure_ratio = failed_tasks.len() as f32 / slot_count.max(1) as f32;
     let first_failed = failed_tasks.first()?;
@@ -284,9 +338,18 @@ fn apply_failure_action(
                 Some(UpdateStatus { state: UpdateState::RollbackPaused, message, details, ..previous_status });
         }
         _ => {
-            let message = format!("update paused {reason}");
-            service.update_status =
-                Some(UpdateStatus { state: UpdateState::Paused, message, details, ..previous_status });
+            let keeps_new_version =
+                service.previous_spec.as_ref().is_some_and(|it| context.view.may_have_upgraded_data(&service, it));
+            let note = if keeps_new_version { format!("; {KEEPS_NEW_VERSION}") } else { String::new() };
+            let (message, details) =
+                (format!("update paused {reason}{note}"), UpdateDetails { keeps_new_version, ..details });
+            service.update_status = Some(UpdateStatus {
+                state: UpdateState::Paused,
+                message,
+                details,
+                completed_at_ns: 0,
+                ..previous_status
+            });
         }
     }
     Some(service)

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use skep_common::duration::SECOND_NS;
 
+use super::OVERDUE_NS;
 use super::services::{State, Subject, Summary};
 use super::{Context, Evaluation, Kind, Object, describe_duration};
 use crate::api::{JobRun, ServiceOutcome};
-use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Service, Task, TaskState};
+use crate::model::{Service, Task, TaskState};
 use crate::store::runs::list_job_runs;
 
 /// A cron job has failed when this many runs in a row were stopped, as when each hangs until the next replaces it.
@@ -75,7 +76,7 @@ fn describe_hang(subject: &Subject<'_>, task: &Task) -> Option<String> {
     let completed = subject.tasks.iter().filter(|other| other.has_completed() && other.spec == task.spec);
     let usual_ns = completed.map(|other| other.run_time_ns()).max();
     let limit_ns = usual_ns.map_or(Kind::JobWaiting.threshold_ns(subject.context.view), |usual_ns| {
-        usual_ns.saturating_mul(10).saturating_add(PROGRESS_TIMEOUT_DEFAULT_NS)
+        usual_ns.saturating_mul(10).saturating_add(OVERDUE_NS)
     });
     let run_ns = subject.context.age_ns(task.status.running_at_ns);
     let usual =
@@ -142,7 +143,7 @@ fn check_runs(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Opt
         )
     };
     let due_ns = service_context.service.job_status.map_or(0, |status| status.next_execution_ns);
-    if due_ns != 0 && context.now_ns.saturating_sub(due_ns) > PROGRESS_TIMEOUT_DEFAULT_NS {
+    if due_ns != 0 && context.now_ns.saturating_sub(due_ns) > OVERDUE_NS {
         evaluation
             .add(Kind::JobMissed, affected_object, "the leader has not started a run that is due", remedy())
             .since_ns = due_ns;

@@ -44,6 +44,9 @@ use crate::store::View;
 
 /// Health data used to detect swarm problems, such as the status of nodes and managers. It exists only in the leader's memory and is not
 /// replicated through Raft.
+/// How late a start, a stop or a run may be before it is a problem.
+const OVERDUE_NS: i64 = 180 * skep_common::duration::SECOND_NS;
+
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,

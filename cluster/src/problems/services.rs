@@ -4,11 +4,12 @@ use std::cell::OnceCell;
 
 use skep_common::duration::SECOND_NS;
 
+use super::OVERDUE_NS;
 use super::evaluation::one_line;
 use super::failures::Failures;
 use super::{Context, Evaluation, describe_duration, jobs, ports, replicas, updates};
 use crate::api::{ServiceCheck, ServiceOutcome, ServiceSummary};
-use crate::model::{PROGRESS_TIMEOUT_DEFAULT_NS, Service, Task, TaskState};
+use crate::model::{Service, Task, TaskState};
 use crate::orchestrator::slots::task_may_still_run;
 use crate::releases::verdict::{check_with_dependencies, waits_for_volume_operation};
 
@@ -147,8 +148,7 @@ impl<'a> Subject<'a> {
                 let stop_ns = task.spec.stop_grace_period_ns().saturating_add(task.spec.connection_drain_timeout_ns());
                 !task.is_desired_to_run()
                     && task_may_still_run(view, task)
-                    && self.context.age_ns(task.meta.updated_at_ns)
-                        < stop_ns.saturating_add(PROGRESS_TIMEOUT_DEFAULT_NS)
+                    && self.context.age_ns(task.meta.updated_at_ns) < stop_ns.saturating_add(OVERDUE_NS)
             })
         })
     }
@@ -159,7 +159,7 @@ impl<'a> Subject<'a> {
         });
         match self.service.spec.update.map_or(0, |config| config.progress_deadline_ns) {
             deadline_ns @ 1.. => deadline_ns,
-            _ if task.state() <= TaskState::Assigned => PROGRESS_TIMEOUT_DEFAULT_NS,
+            _ if task.state() <= TaskState::Assigned => OVERDUE_NS,
             _ => STEP_NS.saturating_add(health_ns),
         }
     }
@@ -170,7 +170,7 @@ impl<'a> Subject<'a> {
         if !self.service.allocation_error.is_empty() {
             return Some(self.service.allocation_error.clone());
         }
-        let is_late = self.context.age_ns(since_ns.max(self.service.meta.updated_at_ns)) > PROGRESS_TIMEOUT_DEFAULT_NS;
+        let is_late = self.context.age_ns(since_ns.max(self.service.meta.updated_at_ns)) > OVERDUE_NS;
         (is_late && self.context.view.release_hold_reason(self.service).is_none())
             .then(|| "the leader has not created its tasks".to_owned())
     }

@@ -9,6 +9,7 @@ use super::{history, live_service};
 use crate::api::{MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleasePlan};
 use crate::model::{Dependency, DependencyCondition, Mode, Phase, Service, ServiceSpec, SlotState, Task};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
+use crate::store::releases::STACK_LABEL;
 use crate::store::{AdmissionState, View};
 
 /// The fingerprint of a service that does not exist.
@@ -94,7 +95,7 @@ fn save_service(
     let is_unproven = super::is_held(view, service)
         || service.is_one_time_job()
             && !matches!(check_dependency(view, &completion_dependency, ANY_VERSION), Condition::Met);
-    let was_never_good = is_unproven && earlier_spec.is_none();
+    let mut was_never_good = is_unproven && earlier_spec.is_none();
     let before_update = match view.admission(service) {
         AdmissionState::Withheld => Some(view.admitted_service(service).spec.clone()),
         _ => service.with_pre_update_spec(view.has_failed_update(service, now_ns)).map(|it| it.spec),
@@ -106,9 +107,13 @@ fn save_service(
         Some(spec) if !service.spec.mode.is_job() => spec,
         _ if is_new => return None,
         // Nothing serves, so the last spec that did is the best one.
-        _ => earlier_spec
-            .or(before_update.filter(|_| action != ReleaseAction::Keep))
-            .unwrap_or_else(|| service.spec.clone()),
+        _ => earlier_spec.or(before_update.filter(|_| action != ReleaseAction::Keep)).unwrap_or_else(|| {
+            // In a stack whose first deploy has failed, no spec has.
+            let stack = service.spec.annotations.labels.get(STACK_LABEL);
+            was_never_good |=
+                stack.is_some_and(|it| view.latest_release(it).is_some() && view.restorable_releases(it).is_empty());
+            service.spec.clone()
+        }),
     };
     let service_snapshot =
         with_volumes_of(service, Service { spec: specs::following_current_versions(view, spec), ..Service::default() });

@@ -110,6 +110,10 @@ impl Pass<'_> {
             if self.is_changing(position) && !accepts_canary { dependency_entry.spec_version } else { ANY_VERSION };
         match check_dependency(self.view(), dependency, min_version) {
             Condition::Waiting(_) if has_failed => dependency_failed(),
+            // The release may still let it try again.
+            Condition::Failed(_) if dependency_entry.stage() == ReleaseStage::Applied => {
+                Condition::Waiting(wait_reason(dependency))
+            }
             condition_status => condition_status,
         }
     }

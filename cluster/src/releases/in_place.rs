@@ -8,7 +8,7 @@ use super::pass::Pass;
 use super::{Draft, ServiceChange, live_service, specs};
 use crate::api::{ReleaseAction, ReleaseBlob, ReleaseFailure, ReleaseFailureKind};
 use crate::error::Error;
-use crate::model::{Blob, ContainerHealth, Service, ServiceSpec, Task, blob_references};
+use crate::model::{Blob, Service, ServiceSpec, Task, blob_references};
 use crate::store::{View, update};
 
 const HEALTH_INTERVAL_DEFAULT_NS: i64 = 30 * SECOND_NS;
@@ -37,9 +37,7 @@ pub(super) fn watch_period_ns(service: &Service, task: &Task) -> i64 {
     let check = task.spec.container.health_check.clone().unwrap_or_default();
     let interval_ns = if check.interval_ns > 0 { check.interval_ns } else { HEALTH_INTERVAL_DEFAULT_NS };
     let retries = if check.retries > 0 { check.retries } else { HEALTH_RETRIES_DEFAULT };
-    let has_check = task.status.container.as_ref().is_some_and(|it| it.health() != ContainerHealth::Unknown)
-        || check.test.first().is_some_and(|kind| kind != "NONE");
-    let health_ns = if has_check { interval_ns.saturating_mul(retries.into()) } else { 0 };
+    let health_ns = if task.has_health_check() { interval_ns.saturating_mul(retries.into()) } else { 0 };
     service.monitor_period_ns(false).saturating_add(health_ns)
 }
 

@@ -4,6 +4,7 @@
 //! control API commits as one transaction.
 
 mod baseline;
+mod crashes;
 mod dependencies;
 mod draft;
 mod handover;

@@ -1,4 +1,4 @@
-//! Rolls a failed `stack deploy --atomic` back to the stack's saved earlier state (the baseline). The rollback runs no jobs, does not wait
+//! Rolls a failed `stack deploy` back to the stack's saved earlier state (the baseline). The rollback runs no jobs, does not wait
 //! for service dependencies, and does not change volumes.
 
 use std::collections::BTreeMap;
@@ -18,6 +18,8 @@ use crate::error::Error;
 use crate::model::{
     Resources, Service, ServiceSpec, Task, TaskState, UpdateDetails, UpdateState, UpdateStatus, constraints,
 };
+
+use crate::orchestrator::update::KEEPS_NEW_VERSION;
 
 /// A new service that has failed stays this long, so that a waiting client can read its log.
 const LOG_GRACE_NS: i64 = 3 * SECOND_NS;
@@ -44,16 +46,19 @@ impl Pass<'_> {
             let was_written =
                 entry.is_some_and(|it| it.action() != ReleaseAction::Keep && it.stage() != ReleaseStage::Skipped);
             let was_spared = entry.is_some_and(|it| it.action() == ReleaseAction::Remove) && !was_written;
+            let target_service = self.goal(baseline_entry, current_service.as_ref(), &versions_to_restore);
+            let specs = current_service.as_ref().zip(target_service.as_ref());
             let skip_reason = if baseline_entry.was_never_good {
                 Some("it has no earlier state that is known to work")
             } else if was_changed_by_hand(baseline_entry, current_service.as_ref())
                 || was_spared && current_service.is_none()
             {
                 Some("it was changed or removed by another command, and stays as it is")
+            } else if specs.is_some_and(|(current, target)| self.view().may_have_upgraded_data(current, &target.spec)) {
+                Some(KEEPS_NEW_VERSION)
             } else {
                 None
             };
-            let target_service = self.goal(baseline_entry, current_service.as_ref(), &versions_to_restore);
             let spec_differs =
                 target_service.as_ref().map(|it| &it.spec) != current_service.as_ref().map(|it| &it.spec);
             if was_written || spec_differs && skip_reason.is_none() {

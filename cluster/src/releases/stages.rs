@@ -18,6 +18,7 @@ pub(super) const REMOVED_BY_HAND: &str = "it was removed by another command duri
 
 impl Pass<'_> {
     pub(super) fn advance_stages(&mut self) -> Result<(), Error> {
+        self.observe_starts();
         (0..self.plan.steps.len()).for_each(|service_index| self.judge(service_index));
         for service_index in self.in_stage(ReleaseStage::Waiting) {
             if self.entry(service_index).action() != ReleaseAction::Remove
@@ -124,9 +125,20 @@ impl Pass<'_> {
         {
             service_check = self.monitor.with_probe(&service, service_check);
         }
+        if self.is_judged(service_index) {
+            service_check = self.weigh_crash(service_index, &service, service_check);
+        }
         match service_check.outcome() {
             ServiceOutcome::Converged => {
                 self.set_stage(service_index, ReleaseStage::Done, service_check.detail.unwrap_or_default().cause)
+            }
+            ServiceOutcome::Stalled | ServiceOutcome::Failed if !self.is_judged(service_index) => {
+                let cause = service_check.detail.unwrap_or_default().cause;
+                self.set_stage(
+                    service_index,
+                    ReleaseStage::Done,
+                    format!("it was not changed, and does not work: {cause}"),
+                )
             }
             service_outcome => {
                 let release_stage = if service_outcome == ServiceOutcome::Canary {
@@ -138,6 +150,13 @@ impl Pass<'_> {
                 self.track_progress(service_index, service_check, self.progress_limit_ns());
             }
         }
+    }
+
+    /// Whether the service can fail the release. Only what a release changes can, unless it changes nothing.
+    pub(super) fn is_judged(&self, index: usize) -> bool {
+        self.entry(index).action() != ReleaseAction::Keep
+            || self.plan.steps[index].is_first_start
+            || self.release.services.iter().all(|entry| entry.action() == ReleaseAction::Keep)
     }
 
     /// Whether another command has scaled a job to 0, which would otherwise count as its completion.

@@ -68,6 +68,7 @@ impl Start<'_> {
                 ));
             }
         }
+        self.check_rollback_keeps_data()?;
         let route_moves =
             handover::find_route_moves(self.validator, draft_transaction.view(), resulting_draft.view(), &service_ids)?;
         // A release that is watched must not succeed with a route that answers 503.
@@ -95,6 +96,13 @@ impl Start<'_> {
         (release.services, release_plan.steps) =
             dependencies::order_steps(release_steps, resulting_draft.view()).into_iter().unzip();
         let baseline = baseline::capture(self.before, &release, &release_plan, draft_transaction.now_ns());
+        // If there is nothing to return to, a failed release keeps its services, so that they can be examined or start later.
+        let is_changed =
+            |name: &String| release.services.iter().any(|it| it.name == *name && it.action() != ReleaseAction::Keep);
+        let mut changed_services = baseline.services.iter().filter(|it| is_changed(&it.name));
+        let can_undo =
+            changed_services.any(|it| release.previous_good != 0 || it.service.is_some() && !it.was_never_good);
+        release.options.iter_mut().for_each(|options| options.atomic &= can_undo);
         record_needs(&mut release, &release_plan, &baseline);
         supersede_latest(draft_transaction, stack);
         history::write_data(draft_transaction, &history::plan_key(stack), &release_plan.encode_to_vec())?;
@@ -104,6 +112,18 @@ impl Start<'_> {
         super::advance(self.validator, draft_transaction, stack, &mut release_monitor);
         draft_transaction.apply(history::trim_history(draft_transaction.view(), stack));
         Ok(release_number)
+    }
+
+    /// Refuses a rollback past a good release that has changed where a service writes.
+    fn check_rollback_keeps_data(&self) -> Result<(), Error> {
+        let last_good =
+            self.before.restorable_releases(&self.request.stack).first().map_or(0, |release| release.number);
+        let undoes_good_release =
+            self.request.options.as_ref().is_some_and(|it| (1..last_good).contains(&it.rollback_to));
+        let mut updates = self.changes.iter().filter(|it| undoes_good_release && it.action == ReleaseAction::Update);
+        let refusal =
+            updates.find_map(|it| self.before.rollback_refusal(&*live_service(self.before, &it.id)?, &it.spec));
+        refusal.map_or(Ok(()), |refusal| Err(Error::conflict(refusal)))
     }
 
     /// Validates all service changes of the deploy by applying them to `trial_draft`, a scratch copy of the swarm state. Returns the
@@ -164,6 +184,8 @@ impl Start<'_> {
                     .is_some_and(|existing_service| existing_service.spec.mode == service.spec.mode);
             }
         }
+        release_step.is_first_start =
+            current_service.as_ref().is_some_and(|service| super::is_held(self.before, service));
         entry.set_action(change.action);
         entry.spec_version = current_service.map_or(0, |service| service.spec_version);
         entry.message = "waits for the other services of the release".to_owned();

@@ -308,7 +308,7 @@ impl<'a> Judge<'a> {
         }
         if !task.is_running_as_desired() {
             // A start-first update tries again, whatever the restart policy says.
-            let is_retried = service.phase().is_active() && task.state() != TaskState::Complete;
+            let is_retried = service.phase().is_active() && !task.has_done_its_work();
             return self.tasks.is_finished_without_restart(task) && !is_retried;
         }
         let is_rollback =
@@ -367,11 +367,9 @@ impl<'a> Judge<'a> {
         let failed_tasks = Vec::from_iter(task.attempts(self.slot_tasks(task)).filter(|it| exited_by_itself(it)));
         let reason = failed_tasks.last().map_or("see `skep service events`", |last_failure| last_failure.end_reason());
         if self.restarts_endlessly(task, failed_tasks.len()) {
-            return Finding::new(
-                ServiceOutcome::Stalled,
-                format!("its tasks keep failing: {reason}"),
-                failed_tasks.last().copied(),
-            );
+            let cause = format!("its tasks keep failing: {reason}");
+            let crash_loop = Finding::new(ServiceOutcome::Stalled, cause, failed_tasks.last().copied());
+            return Finding { kind: ReleaseFailureKind::TasksFailed, ..crash_loop };
         }
         // A task that is only watched for new content has long recovered from the failures before it.
         let is_stable = task.is_running_as_desired()

@@ -77,10 +77,25 @@ fn convergence_check_passes_for_healthy_services_of_every_mode() {
     }
 }
 
+/// A service whose tasks are not meant to end, because it has a health check.
+fn server(replicas: u64) -> ServiceSpec {
+    let mut spec = replicated(replicas, "app");
+    spec.task.container.health_check.get_or_insert_default().test = vec!["CMD".into(), "true".into()];
+    spec
+}
+
+#[test]
+fn task_that_exits_with_0_has_done_its_work_unless_it_is_a_server() {
+    assert_eq!(wait(&mut world_with(replicated(2, "app"), Fate::Completes)).0, ServiceOutcome::Converged);
+    let mut spec = server(1);
+    spec.task.restart = Some(on_failure());
+    assert_eq!(wait(&mut world_with(spec, Fate::Completes)).0, ServiceOutcome::Failed);
+}
+
 #[test]
 fn convergence_check_reports_a_stall_and_a_task_when_a_new_service_keeps_failing() {
     for behavior in [Fate::Fails, Fate::FailsToStart, Fate::IsRejected, Fate::Completes] {
-        let (outcome, detail) = wait(&mut world_with(replicated(2, "app"), behavior));
+        let (outcome, detail) = wait(&mut world_with(server(2), behavior));
         assert_eq!(outcome, ServiceOutcome::Stalled, "{behavior:?}");
         assert!(detail.cause.contains("keep failing") && !detail.task_id.is_empty(), "{detail:?}");
     }
@@ -158,7 +173,7 @@ fn convergence_check_reports_a_failed_update_for_every_failure_action_and_order(
     for (failure_action, kind) in [
         (UpdateFailureAction::Pause, ReleaseFailureKind::Paused),
         (UpdateFailureAction::Rollback, ReleaseFailureKind::RolledBack),
-        (UpdateFailureAction::Continue, ReleaseFailureKind::NoProgress),
+        (UpdateFailureAction::Continue, ReleaseFailureKind::TasksFailed),
     ] {
         for (order, mode) in
             itertools::iproduct!([UpdateOrder::StopFirst, UpdateOrder::StartFirst], [Mode::Replicated(2), Mode::Global])
@@ -195,7 +210,7 @@ fn convergence_check_reports_a_waiting_service_as_stalled_only_if_its_dependency
 #[test]
 fn convergence_check_reports_a_stall_for_endless_exits_that_are_no_crash_loop() {
     for (delay, history_limit) in [(60, 5), (5, 1)] {
-        let mut spec = replicated(1, "app");
+        let mut spec = server(1);
         spec.task.restart = Some(RestartPolicy { delay_ns: Some(delay * SECOND), ..RestartPolicy::default() });
         let mut world = world_with(spec, Fate::Completes);
         let mut cluster = crate::model::Cluster::clone(world.view.cluster().unwrap());

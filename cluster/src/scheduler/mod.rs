@@ -98,51 +98,15 @@ impl Scheduler {
             if priority >= SchedulingPriority::Displaced {
                 scheduling_pass.reserve_capacity_of(std::mem::take(&mut awaiting_successors));
             }
-            let Some(first_task) = tasks.first() else { continue };
-            let mut filter = Filter::new(first_task, &scheduling_pass.affinity_rules);
-            let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
-            let mut data_nodes = service.map(|service| scheduling_pass.data.choose(service)).unwrap_or_default();
-            for (slot, node_id) in volumes::nodes_with_anonymous_volumes(view, &tasks) {
-                let fits = |info: &NodeInfo| {
-                    filter.reject_reason(info).is_none()
-                        && !info.has_repeated_service_failures(&first_task.service_id, first_task.spec_version)
-                };
-                if service.is_some_and(|it| it.node_holding_slot_volumes(slot).is_none())
-                    && scheduling_pass.nodes.get(node_id).is_some_and(fits)
-                {
-                    data_nodes.entry(slot).or_insert(Choice::Node(node_id));
-                }
+            // A task that starts only after its running predecessor has stopped may take that one's room.
+            let predecessors = running_predecessors(view, &tasks);
+            for task in tasks.extract_if(.., |task| predecessors.contains_key(&task.task_slot())) {
+                let predecessor = predecessors[&task.task_slot()];
+                scheduling_pass.change_node_of(predecessor, NodeInfo::disregard_task);
+                scheduling_pass.place_group(priority, vec![task]);
+                scheduling_pass.change_node_of(predecessor, NodeInfo::account_for_task);
             }
-            tasks.retain(|task| match data_nodes.get(&task.slot) {
-                Some(Choice::Wait(text)) => {
-                    set_pending_reason(task, TaskReason::DataUnavailable, text, now_ns, &mut scheduling_pass.decision);
-                    false
-                }
-                choice => choice != Some(&Choice::Later),
-            });
-            let (bound_tasks, mut unbound_tasks): (Vec<&Task>, Vec<&Task>) =
-                tasks.into_iter().partition(|task| required_node(view, service, task, &data_nodes).is_some());
-            let moving_slots = OnceCell::new();
-            for task in bound_tasks {
-                let fallback_node = scheduling_pass
-                    .find_fallback_node(service, task, &filter, &moving_slots)
-                    .filter(|_| !data_nodes.contains_key(&task.slot));
-                let node = fallback_node
-                    .as_ref()
-                    .map(NodeId::as_str)
-                    .or_else(|| required_node(view, service, task, &data_nodes));
-                scheduling_pass.assign_to_bound_node(task, node, &filter);
-            }
-            if let Some((service, task)) = service.zip(unbound_tasks.first()) {
-                filter.data = scheduling_pass.data.limits(service, task);
-            }
-            if priority == SchedulingPriority::Succeeds {
-                awaiting_successors.extend(scheduling_pass.defer_until_predecessor_stops(&mut unbound_tasks, &filter));
-            }
-            let dependent_services = service
-                .filter(|_| matches!(priority, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
-                .map(|task_service| scheduling_pass.affinity_rules.services_with_affinity_to(task_service));
-            scheduling_pass.place_tasks(unbound_tasks, &filter, dependent_services.unwrap_or_default());
+            awaiting_successors.extend(scheduling_pass.place_group(priority, tasks));
         }
         let SchedulingPass { used_nodes, decision, .. } = scheduling_pass;
         self.survey.mark_nodes_stale(used_nodes);
@@ -165,9 +129,8 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
     let (mut task_groups, mut predecessors) = (BTreeMap::<_, Vec<&Task>>::new(), BTreeMap::new());
     for task in view.unassigned_tasks().filter(|task| task.state() == TaskState::Pending && task.is_desired_to_run()) {
         let predecessors: &BTreeMap<TaskSlot, &Task> = predecessors.entry(&task.service_id).or_insert_with(|| {
-            let previous_tasks = view
-                .tasks_of_service(&task.service_id)
-                .filter(|old_task| !old_task.is_desired_to_run() && old_task.keeps_reservation_for_successor());
+            let previous_tasks =
+                view.tasks_of_service(&task.service_id).filter(|old_task| old_task.keeps_reservation_for_successor());
             let mut previous_tasks: Vec<&Task> = previous_tasks.map(AsRef::as_ref).collect();
             previous_tasks.sort_by(|a, b| a.creation_order_key().cmp(&b.creation_order_key()));
             previous_tasks.into_iter().map(|old_task| (old_task.task_slot(), old_task)).collect()
@@ -189,6 +152,15 @@ fn pending_task_groups(view: &View) -> BTreeMap<(SchedulingPriority, &ServiceId,
         task_groups.entry((priority, &task.service_id, task.spec_version)).or_default().push(task);
     }
     task_groups
+}
+
+/// By slot, the running tasks that are stopped once one of `tasks` is prepared.
+fn running_predecessors<'a>(view: &'a View, tasks: &[&Task]) -> BTreeMap<TaskSlot, &'a Task> {
+    let slots = BTreeSet::from_iter(tasks.iter().filter(|it| it.waits_only_for_predecessor()).map(|it| it.task_slot()));
+    let service_id = tasks.first().filter(|_| !slots.is_empty()).map(|task| &task.service_id);
+    let running =
+        service_id.into_iter().flat_map(|id| view.tasks_of_service(id)).filter(|it| it.is_running_as_desired());
+    running.map(|task| (task.task_slot(), task.as_ref())).filter(|(slot, _)| slots.contains(slot)).collect()
 }
 
 /// The tasks whose replacements have been created and await address allocation.
@@ -230,6 +202,61 @@ struct SchedulingPass<'a> {
 }
 
 impl<'a> SchedulingPass<'a> {
+    /// Places equivalent tasks. Returns the stopping predecessors for whose room some of them wait.
+    fn place_group(&mut self, priority: SchedulingPriority, mut tasks: Vec<&'a Task>) -> Vec<&'a Task> {
+        let view = self.data.view;
+        let Some(first_task) = tasks.first() else { return Vec::new() };
+        let mut filter = Filter::new(first_task, &self.affinity_rules);
+        let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
+        let mut data_nodes = service.map(|service| self.data.choose(service)).unwrap_or_default();
+        for (slot, node_id) in volumes::nodes_with_anonymous_volumes(view, &tasks) {
+            let fits = |info: &NodeInfo| {
+                filter.reject_reason(info).is_none()
+                    && !info.has_repeated_service_failures(&first_task.service_id, first_task.spec_version)
+            };
+            if service.is_some_and(|it| it.node_holding_slot_volumes(slot).is_none())
+                && self.nodes.get(node_id).is_some_and(fits)
+            {
+                data_nodes.entry(slot).or_insert(Choice::Node(node_id));
+            }
+        }
+        tasks.retain(|task| match data_nodes.get(&task.slot) {
+            Some(Choice::Wait(text)) => {
+                set_pending_reason(task, TaskReason::DataUnavailable, text, self.now_ns, &mut self.decision);
+                false
+            }
+            choice => choice != Some(&Choice::Later),
+        });
+        let (bound_tasks, mut unbound_tasks): (Vec<&Task>, Vec<&Task>) =
+            tasks.into_iter().partition(|task| required_node(view, service, task, &data_nodes).is_some());
+        let moving_slots = OnceCell::new();
+        for task in bound_tasks {
+            let fallback_node = self
+                .find_fallback_node(service, task, &filter, &moving_slots)
+                .filter(|_| !data_nodes.contains_key(&task.slot));
+            let node =
+                fallback_node.as_ref().map(NodeId::as_str).or_else(|| required_node(view, service, task, &data_nodes));
+            self.assign_to_bound_node(task, node, &filter);
+        }
+        if let Some((service, task)) = service.zip(unbound_tasks.first()) {
+            filter.data = self.data.limits(service, task);
+        }
+        let stopping_tasks = match priority {
+            SchedulingPriority::Succeeds => self.defer_until_predecessor_stops(&mut unbound_tasks, &filter),
+            _ => Vec::new(),
+        };
+        let dependent_services = service
+            .filter(|_| matches!(priority, SchedulingPriority::Succeeds | SchedulingPriority::Displaced))
+            .map(|task_service| self.affinity_rules.services_with_affinity_to(task_service));
+        self.place_tasks(unbound_tasks, &filter, dependent_services.unwrap_or_default());
+        stopping_tasks
+    }
+
+    fn change_node_of(&mut self, task: &Task, change: impl Fn(&mut NodeInfo, &Task)) {
+        self.nodes.get_mut(&task.node_id).into_iter().for_each(|info| change(info, task));
+        self.used_nodes.insert(task.node_id.clone());
+    }
+
     /// Reserves these tasks' capacity so that tasks placed later in this pass cannot use it.
     fn reserve_capacity_of(&mut self, tasks: Vec<&Task>) {
         for task in tasks {

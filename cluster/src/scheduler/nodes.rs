@@ -78,6 +78,16 @@ impl NodeInfo {
         *self.leaving.entry(task.service_id.clone()).or_default() += 1;
     }
 
+    /// Reverses [`Self::account_for_task`] for a running task.
+    pub(super) fn disregard_task(&mut self, task: &Task) {
+        self.available.release_from_task(task);
+        task.host_ports().for_each(|port| _ = self.host_ports.remove(&port));
+        if !task.is_moving_to_other_node() {
+            self.mark_task_leaving(task);
+        }
+        self.leaving.entry(task.service_id.clone()).and_modify(|count| *count = count.saturating_sub(1));
+    }
+
     /// Accounts for a task that is on the node or was just assigned to it.
     pub(crate) fn account_for_task(&mut self, task: &Task) {
         if task.state() > TaskState::Running {

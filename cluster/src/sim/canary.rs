@@ -60,7 +60,7 @@ fn failing_canary_pauses_the_update() {
     world.ticks(20);
     world.update_service("s", image("bad")).unwrap();
     world.ticks(30);
-    check(&world, UpdateState::Paused, 3, 0);
+    check(&world, UpdateState::Paused, 4, 0);
     world.abort_service("s").unwrap();
     world.ticks(20);
     check(&world, UpdateState::RollbackCompleted, 4, 0);
@@ -155,7 +155,7 @@ fn resuming_paused_canary_update_awaits_promotion_without_updating_another_repli
     world.ticks(10);
     world.set_fate("v2", Fate::Runs);
     world.ticks(60);
-    check(&world, UpdateState::Paused, 3, 1);
+    check(&world, UpdateState::Paused, 4, 0);
     world.update_service("s", |_| {}).unwrap();
     world.ticks(20);
     check(&world, UpdateState::Canary, 3, 1);

@@ -43,7 +43,7 @@ fn failing_update_pauses_when_the_clock_is_set_back() {
     world.set_clock_back(CLOCK_STEP_BACK);
     world.ticks(60);
     assert_eq!(world.view.services()["s"].update_state(), UpdateState::Paused);
-    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 5)]));
+    assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 6)]));
 }
 
 #[test]

@@ -82,9 +82,9 @@ fn service_update_is_not_delayed_by_the_old_specs_backoff() {
 
 #[test]
 fn stalled_update_triggers_its_failure_action() {
-    for (action, end, old_tasks) in [
-        (UpdateFailureAction::Pause, UpdateState::Paused, 2),
-        (UpdateFailureAction::Rollback, UpdateState::RollbackCompleted, 3),
+    for (action, end) in [
+        (UpdateFailureAction::Pause, UpdateState::Paused),
+        (UpdateFailureAction::Rollback, UpdateState::RollbackCompleted),
     ] {
         let mut world = World::new(2, 0);
         world.set_fate("slow", Fate::NeverReady);
@@ -101,7 +101,7 @@ fn stalled_update_triggers_its_failure_action() {
         assert!(status.message.contains("got no further within 20s"), "{}", status.message);
         world.ticks(30);
         assert_eq!(world.view.services()["s"].update_state(), end);
-        assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), old_tasks)]));
+        assert_eq!(world.images("s"), BTreeMap::from([("v1".into(), 3)]));
     }
 }
 

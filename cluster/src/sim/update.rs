@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::model::{
     Attachment, IpamConfig, Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode,
-    RestartCondition, RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder,
+    RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder,
     UpdateState,
 };
 
@@ -112,12 +112,12 @@ fn failed_update_pauses_and_keeps_remaining_old_tasks() {
     world.update_service("s", image("bad")).unwrap();
     world.ticks(60);
     assert_eq!(update_state(&world), UpdateState::Paused);
-    assert_eq!(world.images("s").get("v1"), Some(&3));
+    assert_eq!(world.images("s").get("v1"), Some(&4));
     // An old task that ends during the pause is replaced with the old spec.
     let victim = world.up("s")[0].clone();
     world.set_availability(&victim.node_id, NodeAvailability::Drain).unwrap();
     world.ticks(20);
-    assert_eq!(world.images("s").get("v1"), Some(&3));
+    assert_eq!(world.images("s").get("v1"), Some(&4));
     world.update_service("s", image("v3")).unwrap();
     world.ticks(60);
     assert_eq!(world.images("s"), BTreeMap::from([("v3".into(), 4)]));
@@ -306,11 +306,9 @@ fn update_pauses_only_above_max_failure_ratio() {
     world.update_service("s", image("bad")).unwrap();
     world.ticks(100);
     assert_eq!(update_state(&world), UpdateState::Paused);
-    let old = world
-        .view
-        .tasks_of_service("s")
-        .filter(|t| t.desired_state == TaskState::Running && t.spec.container.image == "v1");
-    assert_eq!(old.count(), 1, "three of four are more than half");
+    let attempts = world.view.tasks_of_service("s").filter(|task| task.spec.container.image == "bad");
+    let failed_slots = std::collections::BTreeSet::from_iter(attempts.map(|task| task.slot));
+    assert_eq!(failed_slots.len(), 3, "three of four are more than half");
 }
 
 #[test]
@@ -455,7 +453,7 @@ fn failed_update_replaces_no_more_tasks_after_a_node_drain_or_when_resumed() {
         world.set_availability(&node, availability).unwrap();
         world.ticks(10);
     }
-    assert_eq!((world.up("s").len(), update_state(&world)), (2, UpdateState::Paused));
+    assert_eq!((world.up("s").len(), update_state(&world)), (3, UpdateState::Paused));
     world.update_service("s", |spec| _ = spec.annotations.labels.insert("a".into(), "b".into())).unwrap();
     assert_eq!((watch(&mut world, 400), update_state(&world)), (2, UpdateState::Paused));
 }
@@ -517,7 +515,7 @@ fn node_paused_during_rollback_is_rolled_back_later() {
 }
 
 #[test]
-fn paused_update_whose_tasks_have_recovered_becomes_the_next_rollback_target() {
+fn paused_update_runs_the_previous_version_which_stays_the_rollback_target() {
     let mut world = World::new(1, 0);
     world.add_service("s", replicated(1, "v1")).unwrap();
     world.ticks(6);
@@ -526,9 +524,9 @@ fn paused_update_whose_tasks_have_recovered_becomes_the_next_rollback_target() {
     world.ticks(10);
     world.set_fate("v2", Fate::Runs);
     world.ticks(40);
-    assert_eq!((world.up("s").len(), update_state(&world)), (1, UpdateState::Paused));
+    assert_eq!((world.images("s"), update_state(&world)), ([("v1".into(), 1)].into(), UpdateState::Paused));
     world.update_service("s", image("v3")).unwrap();
-    assert_eq!(world.view.services()["s"].previous_spec.as_ref().unwrap().task.container.image, "v2");
+    assert_eq!(world.view.services()["s"].previous_spec.as_ref().unwrap().task.container.image, "v1");
 }
 
 #[test]
@@ -555,8 +553,8 @@ fn scaling_up_after_failed_update_uses_previous_spec() {
     world.update_service("s", image("bad")).unwrap();
     world.ticks(30);
     world.update_service("s", scale(5)).unwrap();
-    assert_eq!((watch(&mut world, 30), update_state(&world)), (2, UpdateState::Paused));
-    assert_eq!(world.up("s").len(), 4);
+    assert_eq!((watch(&mut world, 30), update_state(&world)), (3, UpdateState::Paused));
+    assert_eq!(world.up("s").len(), 5);
     world.roll_back_service("s").unwrap();
     world.ticks(30);
     assert_eq!(world.images("s"), [("v1".to_owned(), 5)].into());
@@ -732,4 +730,32 @@ fn update_raising_memory_reservation_replaces_pending_replica_before_running_one
         world.update_service("s", larger).unwrap();
         assert_eq!(watch(&mut world, 20), 2);
     }
+}
+
+#[test]
+fn old_task_keeps_running_if_its_successor_has_no_image_or_no_node() {
+    let changes: [fn(&mut ServiceSpec); 2] =
+        [|spec| image("missing")(spec), |spec| spec.task.placement.constraints = vec!["node.labels.gpu==yes".into()]];
+    for change in changes {
+        let mut world = World::new(2, 0);
+        world.set_fate("missing", Fate::IsRejected);
+        world.add_service("s", with_update(replicated(1, "v1"), one_by_one())).unwrap();
+        world.ticks(6);
+        world.update_service("s", change).unwrap();
+        assert_eq!(watch(&mut world, 60), 1);
+    }
+}
+
+#[test]
+fn successor_takes_the_room_of_its_predecessor_on_a_full_node() {
+    let mut world = World::new(2, 0);
+    let mut spec = with_update(replicated(2, "v1"), one_by_one());
+    spec.task.placement.max_replicas_per_node = 1;
+    spec.task.resources.reservations = world.view.nodes().values().next().unwrap().resources().unwrap().clone();
+    world.add_service("s", spec).unwrap();
+    world.ticks(6);
+    world.update_service("s", image("v2")).unwrap();
+    assert_eq!(watch(&mut world, 60), 1);
+    assert_eq!(world.images("s"), BTreeMap::from([("v2".into(), 2)]));
+    assert!(world.doubles.is_empty());
 }

@@ -325,7 +325,7 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
 }
 
 #[test]
-fn service_rollback_finds_volumes_of_previous_spec() {
+fn return_to_an_earlier_mount_finds_its_volume() {
     for (source, name, has_logs) in
         [("v15", "v15", false), ("v15-{{.Task.Slot}}", "v15-1", false), ("v15", "v15", true)]
     {
@@ -342,7 +342,8 @@ fn service_rollback_finds_volumes_of_previous_spec() {
         switch(&mut world, VolumeOperationKind::Move, if has_logs { &["logs", "v16"] } else { &["v16"] });
         assert_eq!(world.up("s")[0].node_id, "node1");
         assert_eq!(world.disk("node0")[name].keep_reason, "it has the data of s.1");
-        world.roll_back_service("s").unwrap();
+        assert!(world.roll_back_service("s").unwrap_err().message().contains("now writes to v16"));
+        world.update_service("s", |spec| spec.task.container.mounts[0].source = source.into()).unwrap();
         world.ticks(CONVERGENCE_ROUNDS);
         if has_logs {
             assert_waits(&world, "s", "skep volume move v15 --from node0 --to node1");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::View;
 use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
 use crate::data_guard;
-use crate::model::{DataLabel, Mount, Node, Service, Task};
+use crate::model::{DataLabel, Mount, Node, Service, ServiceSpec, Task, is_directory};
 
 impl View {
     pub(crate) fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
@@ -70,6 +70,8 @@ impl View {
         let data_record = self.volume_data(copy).cloned().unwrap_or_default();
         let mismatch_rule = match () {
             () if data_record.is_loss_accepted => DataRule::Replace,
+            // Like a loss, this outlives the service that has found it.
+            () if data_record.problem() == DataProblem::OtherData && !copy.slots.is_empty() => DataRule::Require,
             () if !requires_existing_data => DataRule::Adopt,
             () if data_record.is_released => DataRule::RefuseOutdated,
             () => DataRule::Require,
@@ -114,6 +116,43 @@ impl View {
                 earlier.written_mounts(&task.spec).filter(|it| earlier.data_label(Some(it)) != Some(DataLabel::Shared));
             Some((task.as_ref(), mounts.find(|it| is_within_reach(it) && later.find_rival_mount(it).is_some())?))
         })
+    }
+
+    /// Why a service must not return to `older_spec`: that lacks a volume or a directory to which the service writes now.
+    pub(crate) fn rollback_refusal(&self, service: &Service, older_spec: &ServiceSpec) -> Option<String> {
+        let is_storage = |mount: &Mount| {
+            let mut reports = self.tasks_of_service(&service.id).filter_map(|task| task.mounted_data());
+            !is_directory(&mount.source)
+                || reports.any(|it| it.local.contains(&mount.target) || it.shared.contains(&mount.target))
+        };
+        let is_kept = |mount: &Mount| {
+            older_spec.task.container.mounts.iter().any(|it| (&it.source, &it.target) == (&mount.source, &mount.target))
+        };
+        let Mount { source, target, .. } =
+            service.written_mounts(&service.spec.task).find(|it| !is_kept(it) && is_storage(it))?;
+        Some(format!(
+            "service {} now writes to {source} at {target}, so a rollback would hide that data. Keep today's mounts, and deploy or update \
+             with the earlier image or settings",
+            service.name()
+        ))
+    }
+
+    /// Whether another image than that of `older_spec` has become ready on a `VOLUME` that `older_spec` would mount too.
+    pub(crate) fn may_have_upgraded_data(&self, service: &Service, older_spec: &ServiceSpec) -> bool {
+        let (image, older) = (&service.spec.task.container.image, &older_spec.task.container);
+        let was_ready = |task: &Task| {
+            task.status.running_at_ns != 0
+                && (task.has_health_check()
+                    || !task.has_exited()
+                    || task.run_time_ns() >= service.monitor_period_ns(false))
+        };
+        let has_volume = |task: &Task| {
+            let Some(data) = task.mounted_data() else { return false };
+            let mut declared = service.written_mounts(&task.spec).filter(|it| data.declared.contains(&it.target));
+            !data.written.is_empty() || declared.any(|mount| older.mounts.iter().any(|it| it.source == mount.source))
+        };
+        let mut new_tasks = self.tasks_of_service(&service.id).filter(|task| task.spec.container.image == *image);
+        *image != older.image && new_tasks.any(|task| was_ready(task) && has_volume(task))
     }
 
     /// Returns, by volume name, the data identity that each of the task's volumes should have on `node`, and the rule for handling a

@@ -6,7 +6,25 @@ use super::copies::CopyEdits;
 use crate::api::StoreAction;
 use crate::inventory::{Displaced, Inventory};
 use crate::model::Service;
+use crate::orchestrator::shutdown_task_action;
+use crate::scheduler::nodes_for_slots;
 use crate::store::{View, update};
+
+/// Stops the task of a slot without files whose update needs another node. An update would wait for its successor to be placed.
+pub(super) fn stop_empty_predecessor(
+    view: &View,
+    inventory: &Inventory,
+    displaced: &[Displaced<'_>],
+    now_ns: i64,
+) -> Option<Vec<StoreAction>> {
+    displaced.iter().filter(|it| it.task.node_id.is_empty()).find_map(|it| {
+        let mut tasks = view.tasks_of_node(&it.node.id).filter(|task| task.is_running_as_desired());
+        let predecessor = tasks.find(|task| (&task.service_id, task.slot) == (&it.service.id, it.task.slot))?;
+        let can_move = it.is_empty(view, inventory) == Some(true)
+            && nodes_for_slots(view, &[(it.service, it.task.slot)], |_| true, now_ns).is_ok();
+        can_move.then(|| vec![shutdown_task_action(predecessor, now_ns)])
+    })
+}
 
 /// Unpins one displaced slot that has stopped and has no files.
 pub(super) fn release_empty_slot(

@@ -144,7 +144,9 @@ impl Reconciler for VolumeReconciler {
             return decision;
         }
         let displaced = crate::inventory::displaced_slots(view);
-        match empty::release_empty_slot(view, &inventory, &displaced) {
+        match empty::release_empty_slot(view, &inventory, &displaced)
+            .or_else(|| empty::stop_empty_predecessor(view, &inventory, &displaced, now_ns))
+        {
             Some(actions) => decision.changes.push(actions),
             None => drain::vacate_drained_nodes(view, &inventory, &displaced, now_ns, ids, &mut decision),
         }

@@ -41,7 +41,7 @@ fn lab_with_stack() -> Lab {
     swarm::form(&lab, 1);
     fs::write(lab.directory().join("password"), "hunter2\n").unwrap();
     fs::write(lab.directory().join("stack.yaml"), STACK).unwrap();
-    skep(lab.node(1), &format!("stack deploy -c {}/stack.yaml s", lab.directory().display())).ok();
+    skep(lab.node(1), &format!("stack deploy -d -c {}/stack.yaml s", lab.directory().display())).ok();
     swarm::wait_running(lab.node(1), "s_app", 1);
     lab
 }

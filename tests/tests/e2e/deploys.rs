@@ -56,9 +56,9 @@ fn stack_deploy_moves_port_between_services_and_stack_plan_exits_1_on_port_confl
             "services: {{a: {{image: nginx, scale: 0, ports: [{a}]}}, b: {{image: nginx, scale: 0, ports: [{b}]}}}}"
         )
     };
-    stack(&lab, &["deploy"], &file("", "'8080:80'")).ok();
+    stack(&lab, &["deploy", "-d"], &file("", "'8080:80'")).ok();
     assert_eq!(
-        stack(&lab, &["deploy"], &file("'8080-8081:80'", "")).ok(),
+        stack(&lab, &["deploy", "-d"], &file("'8080-8081:80'", "")).ok(),
         "Updating service s_b\nUpdating service s_a"
     );
     let refused = stack(&lab, &["plan"], &file("'8080:80'", "'8080:80'"));

@@ -80,7 +80,7 @@ fn env_secret_reaches_every_container_process_and_no_file() {
     let node = lab.node(1);
     write_file(&lab, "password", SECRET);
     write_file(&lab, "note", "old");
-    node.skep(&["stack", "deploy", "-c", &write_file(&lab, "app.yaml", CLIENT), "app"]).ok();
+    node.skep(&["stack", "deploy", "-d", "-c", &write_file(&lab, "app.yaml", CLIENT), "app"]).ok();
     swarm::wait_running(node, "app_client", 1);
     let wait_for_values = |expected: &str| {
         wait_until(Duration::from_secs(60), expected, || {

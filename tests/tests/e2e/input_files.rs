@@ -83,7 +83,7 @@ fn utf16_and_marked_files_give_the_same_result_as_plain_utf8() {
         write("idle.yaml", "services: {web: {image: busybox, deploy: {replicas: 0}}}\r\n");
         skep(node, &format!("stack plan -c idle.yaml --out plan.json {stack}")).ok();
         write("plan.json", &fs::read_to_string(node.home.join("plan.json")).unwrap());
-        skep(node, &format!("stack deploy --apply plan.json {stack}")).ok();
+        skep(node, &format!("stack deploy -d --apply plan.json {stack}")).ok();
         skep(node, &format!("service inspect {stack}_web")).ok();
     }
     assert!(results.iter().all(|config| *config == results[0]), "{results:#?}");

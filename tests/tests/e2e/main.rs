@@ -85,6 +85,7 @@ mod oci_cases;
 mod options;
 mod packages;
 mod placement;
+mod plain_deploys;
 mod problems;
 mod programs;
 mod provisioners;

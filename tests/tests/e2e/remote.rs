@@ -86,7 +86,7 @@ fn ssh_remote_uses_the_clients_files_variables_and_credentials() {
     let local = finish(manager.command(&plan).current_dir(home).env("B", "shell")).ok();
     assert_eq!(it.sh("B=shell $skep stack plan -c - --out saved shop <stack.yaml").ok(), local);
     assert_eq!(fs::metadata(home.join("saved")).unwrap().permissions().mode() & 0o777, 0o600);
-    it.sh("$skep stack deploy --apply saved shop; B=shell $skep stack deploy -c stack.yaml shop").ok();
+    it.sh("$skep stack deploy -d --apply saved shop; B=shell $skep stack deploy -d -c stack.yaml shop").ok();
     assert_eq!(it.remote.connections(), 3);
     swarm::wait_running(manager, "shop_app", 1);
     let script = "echo E >names; D=flag E=listed $skep service exec -e D --env-file names shop_app \

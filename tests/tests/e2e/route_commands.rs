@@ -95,10 +95,10 @@ fn the_docker_cli_keeps_routes_and_proxy_settings() {
     skep(node, "swarm update --proxy-protocol-from nonsense").fails_saying(1, &["nonsense"]);
     let text = "version: '3.8'\nservices:\n  web:\n    image: busybox\n    deploy: {replicas: 0}\n";
     let file = write_file(&lab, "routed.yaml", &format!("{text}    x-skep: {{routes: ['web.localhost:80']}}\n"));
-    node.skep(&["stack", "deploy", "-c", &file, "app"]).ok();
+    node.skep(&["stack", "deploy", "-d", "-c", &file, "app"]).ok();
 
     let mut api = Api::serve(node, "cli").unwrap();
-    let deploy = format!("stack deploy --resolve-image never -c {} app", write_file(&lab, "plain.yaml", text));
+    let deploy = format!("stack deploy -d --resolve-image never -c {} app", write_file(&lab, "plain.yaml", text));
     for client in Api::clients() {
         api.client = client;
         for line in ["service update -d --env-add A=b app_web", "service scale -d app_web=0", &deploy] {

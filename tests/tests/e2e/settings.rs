@@ -16,7 +16,7 @@ impl Web {
     fn deploy(&self, keys: &str) {
         let file = self.0.node(1).home.join("compose.yaml");
         std::fs::write(&file, format!("services:\n  web: {{image: nginx, {keys}}}\n")).unwrap();
-        self.0.node(1).skep(&["stack", "deploy", "-c", file.to_str().unwrap(), "app"]).ok();
+        self.0.node(1).skep(&["stack", "deploy", "-d", "-c", file.to_str().unwrap(), "app"]).ok();
     }
 
     fn update(&self, flags: &str) {

@@ -193,11 +193,11 @@ fn stack_deploy_of_unchanged_file_retries_paused_update() {
   volumes: ['d:/d'], deploy: {{restart_policy: {{condition: none}}}}}}}}\nvolumes: {{d: {{}}}}"
         )
     };
-    with_file(&lab, "deploy", &file("true")).ok();
+    with_file(&lab, "deploy -d", &file("true")).ok();
     swarm::wait_running(lab.node(1), "s_web", 1);
     with_file(&lab, "deploy --fail-on-rollback", &file("test -e /d/ready")).fails(1);
     run(lab.node(1), "run --rm -v s_d:/d busybox touch /d/ready").ok();
-    assert_eq!(with_file(&lab, "deploy", &file("test -e /d/ready")).ok(), "Updating service s_web");
+    assert_eq!(with_file(&lab, "deploy -d", &file("test -e /d/ready")).ok(), "Updating service s_web");
     swarm::wait_running(lab.node(1), "s_web", 1);
 }
 
@@ -261,19 +261,17 @@ fn strict_deploy_fails_before_any_change_if_the_registry_refuses_an_image() {
     with_file(&lab, "deploy --atomic", &file("busybox:lastest", 2))
         .fails_saying(1, &["cannot look up", "Check the tag"]);
     run(node, &format!("logout {server}")).ok();
-    for flag in ["--atomic", "--fail-on-rollback"] {
-        with_file(&lab, &format!("deploy {flag}"), &file(&image, 2)).fails_saying(1, &["cannot look up", "skep login"]);
-    }
-    run(node, &format!("service update --fail-on-rollback --image {image} s_web")).fails_saying(1, &["skep login"]);
+    let absent = image.replace("busybox", "nginx");
+    with_file(&lab, "deploy", &file(&absent, 2)).fails_saying(1, &["cannot look up", "skep login"]);
+    run(node, &format!("service update --image {absent} s_web")).fails_saying(1, &["skep login"]);
     assert_eq!(run(node, "stack history --format {{.Number}} s").ok(), "1");
 
-    let plain = with_file(&lab, "deploy", &file(&image, 2));
+    let plain = with_file(&lab, "deploy -d", &file(&image, 2));
     assert_has(&plain.stderr, &["s_web keeps the one that it has", "skep login"]);
     with_file(&lab, "deploy --atomic --resolve-image changed", &file(&image, 3)).ok();
     run(node, &format!("tag {image} local:1")).ok();
     with_file(&lab, "deploy --atomic", &file("local:1", 4)).ok();
     let unreachable = format!("{}:5005/app:1", lab.gateway());
-    with_file(&lab, "deploy --atomic", &file(&unreachable, 5)).fails_saying(1, &["cannot look up", "load the image"]);
     run(node, &format!("tag {image} {unreachable}")).ok();
     with_file(&lab, "deploy --atomic", &file(&unreachable, 5)).ok();
 }
@@ -291,12 +289,11 @@ fn deploy_does_not_replace_the_image_of_a_registry_that_is_down_with_a_local_one
     let tasks = run(node, "service ps -q s_web").ok();
     run(node, &format!("pull {image}")).ok();
     drop(registry);
-    with_file(&lab, "deploy --atomic", &file.replace("web:", "new:")).fails_saying(1, &["cannot look up"]);
-    with_file(&lab, "deploy --atomic --resolve-image changed", &file).ok();
+    assert_has(&with_file(&lab, "deploy", &file).stderr, &["s_web keeps the one that it has"]);
     run(node, "pull nginx").ok();
     run(node, &format!("tag nginx {image}")).ok();
     with_file(&lab, "deploy --atomic", &file).fails_saying(1, &["a node's image would replace the registry's"]);
-    assert_has(&with_file(&lab, "deploy", &file).stderr, &["s_web keeps the one that it has"]);
+    with_file(&lab, "deploy --resolve-image changed", &file).ok();
     assert_eq!(run(node, "service ps -q s_web").ok(), tasks);
 }
 

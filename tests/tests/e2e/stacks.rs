@@ -195,7 +195,7 @@ fn stack_tasks_run_post_start_and_pre_stop_hooks() {
     project.run(&["service", "update", "--env-add", "A=b", "hooks_a"]).ok();
     assert_eq!(hook_log(), "begun\nends\nbegun\n");
     project.file("compose.yaml", &HOOKS.replace("echo $$WHAT", "exit 3; echo"));
-    project.run(&["stack", "deploy", "-c", "compose.yaml", "hooks"]).ok();
+    project.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "hooks"]).ok();
     wait_until(Duration::from_secs(30), "a task to fail by its hook", || {
         let listed = project.run(&["service", "ps", "--no-trunc", "--format", "{{.Error}}", "hooks_a"]).ok();
         let has_failed = listed.contains("post_start hook") && listed.contains("exited (3)");
@@ -440,7 +440,7 @@ fn unchanged_and_changed(shop: &Project<'_>, files: &[&str], deploy: &impl Fn(&[
     }
     let index = planned.lines().last().unwrap().trim_start_matches("Check index: ").to_owned();
     shop.file("swarm.yaml", &format!("{SHOP}  store: {{environment: {{COLOUR: red}}}}\n"));
-    let stale_deploy = [&["stack", "deploy", "--check-index", &index], files, &["shop"]].concat();
+    let stale_deploy = [&["stack", "deploy", "-d", "--check-index", &index], files, &["shop"]].concat();
     shop.run(&stale_deploy).fails_saying(1, &["no longer holds"]);
     assert_eq!(deploy(&[]), "Updating service shop_store");
 }
@@ -496,7 +496,7 @@ fn stack_deploy_updates_secret_or_config_when_its_file_changes() {
     let mode = fs::metadata(stack.directory.join("plan.json")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "it holds what secrets do");
     stack.file("page.html", "A fourth page.\n");
-    let apply = || stack.run(&["stack", "deploy", "--apply", "plan.json", "app"]);
+    let apply = || stack.run(&["stack", "deploy", "-d", "--apply", "plan.json", "app"]);
     assert!(apply().ok().contains("Updating config app_page"));
     wait_until(Duration::from_secs(30), "the page that was planned", || {
         page().and_then(|page| (page == "A third page.\n").then_some(()).ok_or(page))
@@ -512,7 +512,7 @@ fn stack_deploy_updates_secret_or_config_when_its_file_changes() {
 fn pruned(stack: &Project<'_>) {
     stack.file("less.yaml", "services:\n  web: !reset null\n");
     let deploy = |flags: &[&str]| {
-        stack.run(&[&["stack", "deploy", "-c", "stack.yaml,less.yaml"], flags, &["app"]].concat()).ok()
+        stack.run(&[&["stack", "deploy", "-d", "-c", "stack.yaml,less.yaml"], flags, &["app"]].concat()).ok()
     };
     let services = || stack.run(&["stack", "services", "--format", "{{.Name}}", "app"]).ok();
     assert_eq!((deploy(&[]).as_str(), services().as_str()), ("", "app_web\napp_worker"));
@@ -542,7 +542,7 @@ fn refused_before_anything_is_done(stack: &Project<'_>) {
         refused(&args).contains("Image: busybox:latest@sha256:")
     };
     assert!(image("always") && image("changed") && !image("never"));
-    let deployed = stack.run(&["stack", "deploy", "-c", "taken.yaml", "other"]);
+    let deployed = stack.run(&["stack", "deploy", "-d", "-c", "taken.yaml", "other"]);
     deployed.fails_saying(1, &["failed to create service other_web", port_in_use]);
     assert_eq!(stack.run(&["stack", "ls", "--format", "{{.Name}}"]).ok(), "app");
 }
@@ -626,15 +626,15 @@ fn stack_deploy_converges_to_its_file_from_any_previous_state() {
     };
     for name in ["first", "second"] {
         stack.file("alone.yaml", &single_service_file(name));
-        stack.run(&["stack", "deploy", "--prune", "-c", "alone.yaml", "other"]).ok();
+        stack.run(&["stack", "deploy", "-d", "--prune", "-c", "alone.yaml", "other"]).ok();
         swarm::wait_running(stack.node, &format!("other_{name}"), 1);
     }
     stack.run(&["stack", "rm", "other"]).ok();
-    stack.run(&["stack", "deploy", "-c", "alone.yaml", "other"]).ok();
+    stack.run(&["stack", "deploy", "-d", "-c", "alone.yaml", "other"]).ok();
 
     // The deploy does not wait for a task that has completed.
     stack.file("compose.yaml", "services: {once: {image: busybox, command: 'true', restart: on-failure}}\n");
-    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    stack.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "app"]).ok();
     wait_until(Duration::from_secs(30), "it to be done", || {
         let state = stack.run(&["service", "ps", "--format", "{{.CurrentState}}", "app_once"]).ok();
         state.starts_with("Complete").then_some(()).ok_or(state)
@@ -714,7 +714,7 @@ fn stack_redeploy_changes_only_settings_that_differ() {
     let lab = Lab::new(1).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "again", AGAIN);
-    let deploy = || stack.run(&["stack", "deploy", "--with-registry-auth", "-c", "compose.yaml", "app"]).ok();
+    let deploy = || stack.run(&["stack", "deploy", "-d", "--with-registry-auth", "-c", "compose.yaml", "app"]).ok();
     let snapshot = || {
         let queries = [
             ("app_job", ".JobStatus.JobIteration"),
@@ -755,7 +755,7 @@ fn stack_rm_does_not_wait_for_a_down_node() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let stack = Project::written(&lab, "lost", "services:\n  web: {image: nginx, deploy: {mode: global}}\n");
-    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    stack.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "app"]).ok();
     swarm::wait_running(lab.node(1), "app_web", 2);
     lab.node(2).partition().unwrap();
     swarm::wait_status(lab.node(1), "node2", "Down");
@@ -777,7 +777,7 @@ fn stack_ps_lists_tasks_of_removed_stack_until_they_exit() {
     swarm::init(lab.node(1));
     let slow = "services: {db: {image: busybox, command: sleep 1000, stop_signal: SIGWINCH, stop_grace_period: 5m}}\n";
     let stack = Project::written(&lab, "slow", slow);
-    stack.run(&["stack", "deploy", "-c", "compose.yaml", "app"]).ok();
+    stack.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "app"]).ok();
     swarm::wait_running(stack.node, "app_db", 1);
     let container = stack.run(&["ps", "-q"]).ok();
     stack.run(&["stack", "rm", "app"]).ok();

@@ -320,7 +320,7 @@ fn service_pulls_private_image_only_with_registry_auth() {
     let text = format!("services:\n  web: {{image: \"{reference}\", command: sleep 100000, deploy: {placed}}}\n");
     fs::write(&file, text).unwrap();
     for flags in [&[][..], &["--with-registry-auth"]] {
-        one.skep(&[&["stack", "deploy", "-c", file.to_str().unwrap()], flags, &["app"]].concat()).ok();
+        one.skep(&[&["stack", "deploy", "-d", "-c", file.to_str().unwrap()], flags, &["app"]].concat()).ok();
     }
     wait_running(one, "app_web", 1);
 }

@@ -34,13 +34,12 @@ fn wait_for_non_converging_service_fails_with_cause_and_log() {
         .fails_saying(1, &["service app", "once has failed"]);
 
     create(node, "--name crash --progress-timeout 1s", CRASH)
-        .fails_saying(1, &["no progress for 1s: service crash", "non-zero exit (7)", "line-30-"]);
+        .fails_saying(1, &["service crash: its tasks keep failing", "non-zero exit (7)", "line-30-"]);
     skep(node, "service rm crash").ok();
     let stalled = create(node, "--name big --progress-timeout 1s --reserve-memory 9000G", "true");
     assert!(stalled.stdout.contains("waiting: no suitable node"), "{}", stalled.stdout);
     stalled.fails_saying(1, &["service big: no suitable node"]);
-    for command in ["scale --timeout 1s big=2", "update -d --timeout 1s --env-add A=1 big", "rollback --timeout 1s big"]
-    {
+    for command in ["scale --timeout 1s big=2", "update --timeout 1s --env-add A=1 big", "rollback --timeout 1s big"] {
         skep(node, &format!("service {command}")).fails_saying(1, &["timed out after 1s: service big"]);
     }
     create(node, "--name slow --mode replicated-job --progress-timeout 1s", "sleep 4").ok();
@@ -89,15 +88,14 @@ fn wait_for_non_converging_stack_release_ends_and_reports_each_service() {
     deploy: {{update_config: {{monitor: 500ms}}}}"#
         )
     };
-    // The rollback of a first release removes the task, but not before its log is read.
-    deploy(&lab, "--atomic --progress-timeout 1s s", &file(CRASH))
-        .fails_saying(1, &["release 1 failed: service s_migrate", "non-zero exit (7)", "line-30-", "Removed: "]);
+    deploy(&lab, "--atomic --progress-timeout 1s s", &file(CRASH)).fails_saying(
+        1,
+        &["release 1 failed: service s_migrate", "non-zero exit (7)", "line-30-", "its services stay"],
+    );
     let good = deploy(&lab, "--timeout 5m s", &file("true")).ok();
-    assert!(good.contains("s_app: converged") && good.contains("Release 2 succeeded."), "{good}");
-    let id = skep(lab.node(1), "service inspect -f {{.ID}} s_app").ok();
-    assert!(good.ends_with(&format!("job complete\nverify: Service {id} converged")), "{good}");
+    assert!(good.contains("s_app: converged") && good.ends_with("Release 2 succeeded."), "{good}");
     deploy(&lab, "--timeout 2s s", &file("sleep 1000"))
-        .fails_saying(1, &["service s_migrate", "Not changed: s_app", "The last good release is 2"]);
+        .fails_saying(1, &["service s_migrate", "Not changed: s_app", "The release was undone"]);
 }
 
 #[test]

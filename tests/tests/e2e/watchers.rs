@@ -101,7 +101,7 @@ mod extended {
             newest("traefik").display()
         );
         std::fs::write(&file, text).unwrap();
-        node.skep(&["stack", "deploy", "-c", &file.display().to_string(), "site"]).ok();
+        node.skep(&["stack", "deploy", "-d", "-c", &file.display().to_string(), "site"]).ok();
         swarm::wait_mesh(&lab, 8080, "nginx:alpine");
         node.kill_agent();
         node.start_agent().unwrap();

@@ -130,6 +130,7 @@ fn digest_pinning_options(version: Version, pull_options: &PullOptions) -> Pinni
     Pinning {
         as_named: version >= Version(30),
         with_auth: pull_options.registry_credentials.is_some(),
+        is_strict: true,
         ..Pinning::default()
     }
 }

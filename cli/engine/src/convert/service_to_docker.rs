@@ -437,7 +437,7 @@ pub(crate) fn to_docker_update_config(config: &UpdateConfig) -> docker::UpdateCo
         failure_action: Some(config.failure_action().word().to_owned()),
         monitor: Some(config.monitor_ns.unwrap_or(MONITOR_DEFAULT_NS)),
         max_failure_ratio: docker::Ratio::try_from(config.max_failure_ratio).ok(),
-        order: Some(config.order().word().to_owned()),
+        order: (!config.has_no_order).then(|| config.order().word().to_owned()),
         progress_deadline: config.progress_deadline_ns.unless_empty(),
         canary: config.canary.unless_empty(),
         max_unavailable: config.max_unavailable,

@@ -20,6 +20,7 @@ pub fn insert_defaults(spec: &mut ServiceSpec) {
     }
     for config in [&mut spec.update_config, &mut spec.rollback_config].into_iter().flatten() {
         config.monitor.get_or_insert(MONITOR_DEFAULT_NS);
+        config.order.get_or_insert_with(|| "stop-first".to_owned());
     }
     let policy = task.restart_policy.get_or_insert_with(default_restart_policy);
     policy.delay.get_or_insert(RESTART_DELAY_DEFAULT_NS);

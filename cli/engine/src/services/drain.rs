@@ -19,13 +19,11 @@ use crate::reconnect::retry_request;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long all remaining work of a drain must be blocked before the wait fails.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a drain without `--wait` gives the leader to find out which tasks stay. It asks the node for their files.
-const VERDICT_TIMEOUT: Duration = Duration::from_secs(8);
 const WAYS_ON: &str = "--move-volumes moves the tasks' volumes to other nodes, but no host directory: copy that, or label the service \
                        skep.data=disposable if its files do not matter. --stop-tasks stops the tasks until the node is active again.";
 /// If the caller sets no timeout, waiting for a drain fails once no task has finished moving and no volume has been in transfer for this
 /// long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// A replacement task is watched for its service's monitor period, but no longer than this.
 const MONITOR_MAX: Duration = Duration::from_secs(30);
 
@@ -55,10 +53,6 @@ struct Remaining {
     /// Whether some of the outstanding work can finish without operator action.
     can_progress: bool,
     is_moving_volumes: bool,
-    /// Those of `lines` that are about a task that goes on running on the node.
-    staying: Vec<String>,
-    /// Whether the leader has yet to act on a service.
-    is_undecided: bool,
 }
 
 impl Swarm {
@@ -71,25 +65,6 @@ impl Swarm {
         let snapshot = self.read_drain_snapshot(&drain_watch.node_id).await?;
         drain_watch.assess(&snapshot);
         Ok(drain_watch)
-    }
-
-    /// Returns once every service has begun to leave the node, without waiting for the new tasks.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if a task cannot run elsewhere, and so goes on running on the node.
-    pub async fn check_drain(&self, mut watch: DrainWatch) -> Result<()> {
-        let started_at = Instant::now();
-        loop {
-            let Remaining { staying, is_undecided, .. } = self.poll_drain(&mut watch).await?;
-            if !is_undecided || started_at.elapsed() > VERDICT_TIMEOUT {
-                return if staying.is_empty() {
-                    Ok(())
-                } else {
-                    Err(stuck_error(ErrorKind::Conflict, "some tasks cannot move", &staying))
-                };
-            }
-            tokio::time::sleep(POLL_INTERVAL / 10).await;
-        }
     }
 
     /// Waits until the node's tasks have stopped, their replacements run, and its volumes have moved. `report_progress` receives
@@ -254,19 +229,12 @@ impl DrainWatch {
         let has_vacancy = (tasks_by_slot.values().filter(|tasks| is_slot_filled(tasks)).count() as u64) < replicas;
         // One blocked slot blocks the others, because only a limited number of slots may be unavailable at once.
         let is_service_blocked = tasks_by_slot.values().any(|tasks| tasks.iter().any(|task| is_blocked(task, tasks)));
-        let mut is_undecided = !tracked_slots.is_empty();
         for slot in &tracked_slots {
             let tasks = tasks_by_slot.get(slot).map_or(&[][..], Vec::as_slice);
             let (newest, is_slot_blocked) =
                 (tasks.iter().rfind(|task| task.is_desired_to_run()), tasks.iter().any(|task| is_blocked(task, tasks)));
             let runs_here =
                 tasks.iter().any(|task| self.is_here(task) && task.is_desired_to_run() && task.is_on_its_node());
-            let is_untouched = runs_here
-                && !is_slot_blocked
-                && newest.is_some_and(|it| self.is_here(it) && it.waits_out.is_empty() || it.node_id.is_empty());
-            is_undecided &= is_untouched;
-            remaining_work.is_undecided |=
-                is_untouched && service.volume_nodes.contains_key(slot) && !service.spec.move_volumes_on_drain;
             let reason = match newest {
                 Some(task) if mode == DrainMode::Stop && !runs_here && is_slot_blocked && task.node_id.is_empty() => {
                     continue;
@@ -285,12 +253,9 @@ impl DrainWatch {
                 }
                 None => "has no replacement; see its restart policy",
             };
-            let line = format!("{}.{slot}: {reason}", service.spec.annotations.name);
-            remaining_work.staying.extend((runs_here && is_slot_blocked).then(|| line.clone()));
-            remaining_work.lines.push(line);
+            remaining_work.lines.push(format!("{}.{slot}: {reason}", service.spec.annotations.name));
             remaining_work.can_progress |= is_slot_filled(tasks) && !is_service_blocked;
         }
-        remaining_work.is_undecided |= is_undecided;
         self.slots.insert(service.id.to_string(), tracked_slots);
     }
 }

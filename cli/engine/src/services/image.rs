@@ -27,13 +27,12 @@ pub struct Pinning {
     pub with_auth: bool,
     /// If the caller sends no credentials, an updated service reuses those of its previous specification.
     pub with_previous_auth: bool,
-    /// An image fails the change if its registry refuses the look-up, and no node has a copy that needs no registry. Otherwise that is
-    /// a warning.
+    /// A tag that the registry denies and no node has fails the change, even with `as_named`. Otherwise that is a warning.
     pub is_strict: bool,
 }
 
-/// The timeout for checking credentials against a registry.
-const CREDENTIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a look-up whose digest is not needed.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of candidate images listed in a warning.
 const CHOICES_MAX: usize = 3;
@@ -87,7 +86,15 @@ impl Swarm {
             container.image = reference.familiar_reference();
         }
         if pinning.as_named || pinning.no_resolve {
-            self.check_credentials_refused(container, &reference, pull_options).await;
+            let must_exist = pinning.is_strict && !pinning.no_resolve && reference.digest().is_none();
+            if (must_exist || !container.registry_auth.is_empty())
+                && let Some(error) = self.find_lookup_error(&reference, pull_options).await
+            {
+                mark_credentials_refused(container, &error);
+                if must_exist {
+                    self.require_copy_if_denied(&reference, &error).await?;
+                }
+            }
             return Ok(None);
         }
         let resolved_image = match skep_image::resolve_digest(&reference, pull_options).await {
@@ -100,20 +107,10 @@ impl Swarm {
                 // Docker Hub refuses every name that it does not know, so that says nothing about an image that was built here.
                 let has_no_registry =
                     reference.digest().is_some() || error.is_not_found() || reference.domain() == "docker.io";
-                if let Some(refusal) =
-                    refusal.as_ref().filter(|_| pinning.is_strict && !(copy.is_some() && has_no_registry))
-                {
-                    return Err(Error::new(error.kind(), refusal));
+                if pinning.is_strict && copy.is_none() {
+                    self.require_copy_if_denied(&reference, &error).await?;
                 }
                 let refusal = refusal.filter(|_| copy.is_none() || !has_no_registry);
-                if pinning.is_strict && copy.is_none() {
-                    let remedy = "Try again later, load the image on a manager, or skip the look-up with `--resolve-image` or \
-                                  `--no-resolve-image`";
-                    return Err(Error::new(
-                        error.kind(),
-                        format!("cannot look up image {name}: {}. {remedy}", chain_of(&error)),
-                    ));
-                }
                 let (peer_image, text) = copy.unwrap_or_else(|| (None, unpinned_image_warning(&name)));
                 if let Some((pinned_reference, platforms)) = peer_image {
                     container.image = pinned_reference.familiar_reference();
@@ -142,7 +139,12 @@ impl Swarm {
         let container = task.container.get_or_insert_default();
         let Some(reference) = parse_image_reference(container)? else { return Ok(None) };
         attach_credentials(container, &reference, pull_options).await?;
-        let credentials_rejected = self.check_credentials_refused(container, &reference, pull_options).await;
+        let error = if container.registry_auth.is_empty() {
+            None
+        } else {
+            self.find_lookup_error(&reference, pull_options).await
+        };
+        let credentials_rejected = error.is_some_and(|error| mark_credentials_refused(container, &error));
         let name = reference.familiar_name();
         Ok(credentials_rejected.then(|| {
             format!(
@@ -152,24 +154,26 @@ impl Swarm {
         }))
     }
 
-    /// Checks and records whether the registry rejects the attached credentials.
-    async fn check_credentials_refused(
-        &self,
-        container: &mut ContainerSpec,
-        reference: &Reference,
-        pull_options: &PullOptions,
-    ) -> bool {
-        if container.registry_auth.is_empty() || self.lock_timed_out_registries().contains(reference.domain()) {
-            return false;
+    /// The registry's error for a look-up; `None` also if it does not answer in time.
+    async fn find_lookup_error(&self, reference: &Reference, pull_options: &PullOptions) -> Option<PullError> {
+        if self.lock_timed_out_registries().contains(reference.domain()) {
+            return None;
         }
-        match tokio::time::timeout(CREDENTIAL_CHECK_TIMEOUT, skep_image::resolve_digest(reference, pull_options)).await
-        {
-            Ok(outcome) => outcome.is_err_and(|error| mark_credentials_refused(container, &error)),
-            Err(_) => {
-                self.lock_timed_out_registries().insert(reference.domain().to_owned());
-                false
-            }
-        }
+        let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, skep_image::resolve_digest(reference, pull_options)).await;
+        lookup.inspect_err(|_| _ = self.lock_timed_out_registries().insert(reference.domain().to_owned())).ok()?.err()
+    }
+
+    /// Fails if the registry has answered that the image is not to be had, and no node has it.
+    async fn require_copy_if_denied(&self, reference: &Reference, error: &PullError) -> Result<()> {
+        use RegistryError::{Denied, Unauthorized};
+        let is_denied =
+            error.is_not_found() || matches!(error, PullError::Registry(Unauthorized { .. } | Denied { .. }));
+        let Some(refusal) = describe_refusal(&reference.familiar_reference(), error).filter(|_| is_denied) else {
+            return Ok(());
+        };
+        let has_copy = self.local_origin(reference).await.is_some()
+            || !self.client().seek_image(reference.canonical()).await?.is_empty();
+        if has_copy { Ok(()) } else { Err(Error::new(error.kind(), refusal)) }
     }
 
     /// Where this node has its image of this name from; `None` if it has none.
@@ -256,7 +260,7 @@ fn describe_refusal(name: &str, error: &PullError) -> Option<String> {
             "Check the name, and renew the login with `skep login`"
         }
         _ if error.is_not_found() => "Check the tag, or push the image first",
-        _ => "Try again later. If the name has not changed, `stack deploy --resolve-image changed` skips the look-up",
+        _ => "Try again later",
     };
     Some(format!("cannot look up image {name}: {}. {remedy}", chain_of(error)))
 }

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
-use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{RestartCondition, WatchServiceRequest, WatchServiceResponse};
 pub use skep_cluster::api::{ServiceCheck, ServiceOutcome};
+use skep_cluster::api::{WatchServiceRequest, WatchServiceResponse};
 use skep_cluster::model::{Mode, Node, NodeId, Service, ServiceTasks, Task, TaskId, TaskSlot, TaskState, UpdateState};
 pub use skep_cluster::model::{PROGRESS_TIMEOUT_DEFAULT_NS, StallTimer};
 use tokio::time::{Instant, Interval, interval};
@@ -170,26 +169,6 @@ impl Swarm {
         });
         Ok(messages.boxed())
     }
-
-    /// The services that still need waiting for or reporting on. The tasks of the others have completed, or have
-    /// already run for their monitor period.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`] if a service does not exist, or [`ErrorKind::NotAManager`] if this node is not a manager.
-    pub async fn unsettled_services(&self, services: &[String]) -> Result<Vec<String>> {
-        let mut unconverged_services = Vec::new();
-        for service in services {
-            let request = WatchServiceRequest { r#ref: service.clone(), ..WatchServiceRequest::default() };
-            let mut snapshot = ServiceSnapshot::default();
-            if let Some(message) = self.client().watch_service(request).await?.next().await {
-                snapshot.apply_watch_message(message?);
-            }
-            if !snapshot.has_converged(Timestamp::now()) {
-                unconverged_services.push(service.clone());
-            }
-        }
-        Ok(unconverged_services)
-    }
 }
 
 /// The observed state of a service, as model types.
@@ -215,36 +194,6 @@ impl ServiceSnapshot {
 
     fn tasks_of<'a>(&'a self, service: &'a Service) -> ServiceTasks<'a> {
         ServiceTasks::new(service, self.tasks.values().map(|task| (task, self.nodes.get(&task.node_id))))
-    }
-
-    /// Whether the service has converged, so that a client has nothing left to wait for.
-    fn has_converged(&self, now: Timestamp) -> bool {
-        let (Some(service), mut convergence) = (&self.service, Convergence::default()) else { return false };
-        let Ok(has_ended) = convergence.evaluate_snapshot(self, Instant::now(), &mut VecDeque::new()) else {
-            return false;
-        };
-        let monitor_duration = monitor_period(service, convergence.rolling_back);
-        // Require a minimum uptime, because a task in a crash loop is also running at times.
-        let has_run_long_enough = |task: &&Task| {
-            timestamp(task.status.applied_at_ns)
-                .is_some_and(|applied_at| now.duration_since(applied_at).unsigned_abs() >= monitor_duration)
-        };
-        let may_end = service.spec.task.restart.is_some_and(|policy| policy.condition != RestartCondition::Any);
-        let is_task_stable = |task: &&Task| match task.state() {
-            TaskState::Running => task.is_desired_to_run() && has_run_long_enough(task),
-            state => state == TaskState::Complete && may_end,
-        };
-        let newest_tasks = self.tasks_of(service).newest_per_slot();
-        let has_all_replicas = match service.spec.mode {
-            Mode::Replicated(replicas) => u64::try_from(newest_tasks.len()) == Ok(service.effective_replicas(replicas)),
-            _ => !newest_tasks.is_empty(),
-        };
-        let is_idle_service = !service.spec.mode.is_job() && !service.phase().is_active();
-        has_ended
-            || is_idle_service
-                && has_all_replicas
-                && newest_tasks.values().all(is_task_stable)
-                && !self.tasks_of(service).are_all_outdated()
     }
 }
 

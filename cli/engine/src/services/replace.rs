@@ -4,7 +4,7 @@
 //! back unchanged keeps its stored form, because `inspect` fills in defaults and storing them would replace the tasks
 //! needlessly.
 
-use skep_cluster::api::{Service, ServiceSpec, UpdateServiceRequest, UpdateServiceResponse};
+use skep_cluster::api::{Service, ServiceSpec, TaskSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
@@ -32,7 +32,8 @@ impl Swarm {
         let (spec, mut warnings) = self.prepare_replacement(&service, requested_spec, pull_options, pinning).await?;
         warnings.extend(self.volume_warnings_for_change(Some(&service), &spec).await?);
         warnings.extend(self.changed_label_warnings(service.spec.as_ref(), &spec).await?);
-        Ok(Changed::new(self.submit_replacement(&service, version, spec).await?, warnings))
+        let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(&service) };
+        Ok(Changed::new(self.client().update_service(request).await?, warnings))
     }
 
     /// The validated spec that replaces a service's, with its image pinned, and all warnings but those about volumes.
@@ -55,7 +56,9 @@ impl Swarm {
             if pinning.with_previous_auth { require_previous_spec(service, name)? } else { &current_spec },
         );
         let task = spec.task.get_or_insert_default();
-        let image_warning = self.pin_service_image(task, pull_options, pinning).await?;
+        let image_of = |task: Option<&TaskSpec>| Some(task?.container.as_ref()?.image.clone());
+        let is_strict = pinning.is_strict && image_of(Some(task)) != image_of(current_spec.task.as_ref());
+        let image_warning = self.pin_service_image(task, pull_options, Pinning { is_strict, ..pinning }).await?;
         let digest_warning = image_warning.map(|digest_warning| {
             super::image::keep_previous_image_digest(task, current_spec.task.as_ref(), digest_warning)
         });
@@ -72,17 +75,6 @@ impl Swarm {
                 .chain(digest_warning),
         );
         Ok((spec, warnings))
-    }
-
-    /// Stores a prepared spec, if the service still has `version`.
-    pub(crate) async fn submit_replacement(
-        &self,
-        service: &Service,
-        version: u64,
-        spec: ServiceSpec,
-    ) -> Result<UpdateServiceResponse> {
-        let request = UpdateServiceRequest { version, spec: Some(spec), ..versioned_update_request(service) };
-        Ok(self.client().update_service(request).await?)
     }
 
     /// Rolls a service back to its previous specification, if it is still at `version`.
@@ -241,8 +233,6 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored_spec: &ServiceSpec, curre
         task.restart.get_or_insert_default().delay_max_ns.get_or_insert(limit);
     }
 }
-
-impl Swarm {}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

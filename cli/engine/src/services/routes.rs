@@ -3,7 +3,6 @@
 use skep_cluster::api::ServiceSpec;
 use skep_routes::{Severity, Tls};
 
-use super::UpdatePurpose;
 use super::edit::{Change, upsert_in_place};
 use crate::client::Swarm;
 use crate::convert::routes::{resolve_own_routes, route_name, to_canonical_routes};
@@ -85,15 +84,6 @@ impl Swarm {
         let mut spec = to_docker_spec(Some(spec));
         spec.name = spec.name.filter(|name| !name.is_empty()).or_else(|| Some("unnamed".to_owned()));
         self.label_warnings(&[&spec], &[]).await
-    }
-
-    /// Removes the routes of these names if the service has them, and changes nothing else.
-    pub(crate) async fn release_routes(&self, service: &str, names: &[String]) -> Result<()> {
-        let update_future = self.update_service_with_retry(service, UpdatePurpose::Edit, async |_, spec| {
-            spec.routes.retain(|route| !names.contains(&route_name(route)));
-            Ok(())
-        });
-        update_future.await.map(drop)
     }
 }
 

@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use prost::Message as _;
-use skep_cluster::api::{Release, ReleaseAction, ReleaseOptions, StartReleaseRequest};
+use skep_cluster::api::trial::Change;
+use skep_cluster::api::{Release, ReleaseAction, ReleaseOptions, StartReleaseRequest, Trial};
 use skep_image::PullOptions;
 use tokio::time::Instant;
 
@@ -12,18 +13,16 @@ use super::DeployStack;
 use super::desired::DesiredStack;
 use super::document::Document;
 use super::dry_run::REQUEST_BYTES_MAX;
-use super::plan::{Action, Kind, Plan, Step, StepRequest};
-use super::stepwise::add_step_context_to_error;
+use super::plan::{Action, DATA_FIELD, Kind, Plan, Step, StepRequest};
+use super::release_request::add_step_context_to_error;
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 
 const NETWORK_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-const TOO_LARGE: &str = "the stack's services, secrets and configs exceed the 7 MiB of a release";
-
 /// How long the tasks of a stack that was removed may take to leave its networks.
-pub(super) const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A progress message about one step of a stack deployment, worded like Docker's.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +51,8 @@ pub struct Deployed {
     pub services: Vec<String>,
     /// Names of the services that already matched the file. They are not necessarily running.
     pub unchanged: Vec<String>,
+    /// Names of the secrets that get a new value.
+    pub changed_secrets: Vec<String>,
     /// Warnings for the user.
     pub warnings: Vec<String>,
 }
@@ -59,9 +60,8 @@ pub struct Deployed {
 /// A deploy or rollback that has started.
 #[derive(Debug, Clone, Default)]
 pub struct StartedRelease {
-    /// The release (the stored record of this deployment) that the swarm leader executes. `None` if the swarm cannot store releases. In
-    /// that case the client has applied all changes itself and added a warning.
-    pub release: Option<Release>,
+    /// The release that the leader carries out.
+    pub release: Release,
     /// The deployment's services and warnings.
     pub deployed: Deployed,
 }
@@ -72,8 +72,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`ErrorKind::BadArgument`] if the managers reject a step of the plan. [`ErrorKind::OutOfSequence`] if the stack has changed since
-    /// the plan was computed. [`ErrorKind::NotSupported`] if a deploy option requires a stored stack release and the swarm cannot store
-    /// one.
+    /// the plan was computed.
     pub async fn release_stack(
         &self,
         plan: Plan,
@@ -85,67 +84,58 @@ impl Swarm {
         if let Some((step, reason)) = plan.steps.iter().find_map(|step| Some((step, step.refused.clone()?))) {
             return Err(add_step_context_to_error(Error::bad_argument(reason), step));
         }
-        let unsupported_reason = match self.try_release(&plan, deploy_options, options, pull_options).await? {
-            Ok(started_release) => {
-                plan.steps.iter().filter_map(notice_of).for_each(report_step);
-                return Ok(started_release);
-            }
-            Err(unsupported_reason) => unsupported_reason,
-        };
-        let release_features = [
-            ("a rollback", plan.rollback.is_some()),
-            ("--atomic", options.atomic),
-            ("--message", !options.message.is_empty()),
-        ];
-        if let Some((feature, _)) = release_features.iter().find(|(_, is_used)| *is_used) {
-            return Err(Error::new(
-                ErrorKind::NotSupported,
-                format!("{feature} is not possible, because {unsupported_reason}"),
-            ));
-        }
-        let mut deployed_stack = self.deploy_stepwise(plan, deploy_options, pull_options, report_step).await?;
-        deployed_stack
-            .warnings
-            .push(format!("this deploy is not in the stack's history, because {unsupported_reason}"));
-        Ok(StartedRelease { release: None, deployed: deployed_stack })
-    }
-
-    /// Tries to start the deployment plan as a stack release. The inner error says why the swarm cannot store the release.
-    async fn try_release(
-        &self,
-        deploy_plan: &Plan,
-        deploy_options: DeployStack,
-        options: &ReleaseOptions,
-        pull_options: &PullOptions,
-    ) -> Result<Result<StartedRelease, &'static str>> {
-        let Some(stack_document) = &deploy_plan.document else {
-            return Ok(Err("its plan does not describe a whole stack"));
-        };
-        let release_history = self.list_releases(&deploy_plan.stack).await?;
+        let stack_document =
+            plan.document.as_ref().ok_or_else(|| Error::bad_argument("the plan is not for a stack"))?;
+        let release_history = self.list_releases(&plan.stack).await?;
         // Renew registry credentials before the release starts, or it would mistake these service updates for another client's.
-        for name in deploy_plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
+        for name in plan.unchanged.iter().filter(|_| deploy_options.with_registry_auth) {
             self.renew_credentials(name, pull_options).await?;
         }
+        // An explicit failure action in the file wins.
+        let options = &ReleaseOptions {
+            atomic: options.atomic && !plan.steps.iter().any(stays_after_failure),
+            ..options.clone()
+        };
         let (mut request, warnings) =
-            self.build_release_request(deploy_plan, options, deploy_options.with_registry_auth, pull_options).await?;
+            self.build_release_request(&plan, options, deploy_options.with_registry_auth, pull_options).await?;
         request.document = stack_document.encode()?;
         if release_history.is_empty() {
-            let stack_state = self.fetch_stack_state(&deploy_plan.stack).await?;
+            let stack_state = self.fetch_stack_state(&plan.stack).await?;
             if !stack_state.services.is_empty() {
                 request.baseline_document = Document::new(&DesiredStack::default(), &stack_state, &[]).encode()?;
             }
         }
         if request.encoded_len() > REQUEST_BYTES_MAX {
-            return Ok(Err(TOO_LARGE));
+            self.upload_blobs(&mut request).await?;
         }
-        let release =
-            self.submit_release(request, deploy_plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
+        let release = self.submit_release(request, plan.steps.iter().any(|step| step.kind == Kind::Network)).await?;
         let changed_services = release.services.iter().filter(|release_service| {
             matches!(release_service.action(), ReleaseAction::Create | ReleaseAction::Update)
         });
         let services = changed_services.map(|service| service.service_id.clone()).collect();
-        let deployed_stack = Deployed { services, unchanged: deploy_plan.unchanged.clone(), warnings };
-        Ok(Ok(StartedRelease { release: Some(release), deployed: deployed_stack }))
+        let is_new_value =
+            |step: &&Step| step.kind == Kind::Secret && step.changes.iter().any(|it| it.field == DATA_FIELD);
+        let changed_secrets = plan.steps.iter().filter(is_new_value).map(|step| step.name.clone()).collect();
+        let deployed_stack = Deployed { services, unchanged: plan.unchanged.clone(), changed_secrets, warnings };
+        plan.steps.iter().filter_map(notice_of).for_each(report_step);
+        Ok(StartedRelease { release, deployed: deployed_stack })
+    }
+
+    /// Stores the secrets and configs of a request that is too large, and takes them out of it. Its services get them in the release.
+    async fn upload_blobs(&self, request: &mut StartReleaseRequest) -> Result<()> {
+        let is_blob = |trial: &mut Trial| matches!(trial.change, Some(Change::CreateBlob(_) | Change::UpdateBlob(_)));
+        let blobs = Vec::from_iter(request.changes.extract_if(.., is_blob));
+        if request.encoded_len() > REQUEST_BYTES_MAX {
+            return Err(Error::bad_argument("the stack's services exceed the 7 MiB of a release: split the stack"));
+        }
+        for blob in blobs {
+            match blob.change {
+                Some(Change::CreateBlob(blob)) => drop(self.client().create_blob(blob).await?),
+                Some(Change::UpdateBlob(blob)) => drop(self.client().update_blob(blob).await?),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Retries while a network that is being removed still holds the addresses of a new one.
@@ -160,6 +150,12 @@ impl Swarm {
             }
         }
     }
+}
+
+/// Whether the step updates a service whose file asks for a failed update to pause or to continue.
+fn stays_after_failure(step: &Step) -> bool {
+    let StepRequest::Service(spec, Some(_)) = &step.request else { return false };
+    spec.update_config.as_ref().and_then(|it| it.failure_action.as_deref()).is_some_and(|action| action != "rollback")
 }
 
 /// The progress message for a step. `None` for a service outside the file, which is only updated because a secret or config changed.

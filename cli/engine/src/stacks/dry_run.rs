@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::services::{ListServices, compare};
 use crate::{blobs, networks};
 
-/// Managers accept 8 MiB per request. A larger plan is applied step by step.
+/// Managers accept 8 MiB per request.
 pub(super) const REQUEST_BYTES_MAX: usize = 7 << 20;
 
 impl Swarm {

@@ -12,8 +12,6 @@ use crate::docker::service::{Service, ServiceSpec};
 
 /// An extra service update that only removes proxy routes, so that another service can take them over.
 pub(super) struct Release {
-    /// The names of the routes.
-    pub(super) routes: Vec<String>,
     /// The service that gives up the proxy routes, as it will be after this update and any earlier route removals of the same deploy.
     pub(super) service: Service,
 }
@@ -45,7 +43,7 @@ pub(super) fn early_releases(plan: &Plan) -> BTreeMap<String, Vec<Release>> {
             let Some(service) = services.get_mut(&owner_index) else { continue };
             service.spec.routes.get_or_insert_default().retain(|route| !routes.contains(&route_name(route)));
             service.spec.routes.take_if(|remaining| remaining.is_empty());
-            route_releases.entry(step.name.clone()).or_default().push(Release { routes, service: service.clone() });
+            route_releases.entry(step.name.clone()).or_default().push(Release { service: service.clone() });
         }
     }
     route_releases

@@ -54,7 +54,7 @@ impl Swarm {
         };
         Ok(self
             .client()
-            .list_services(ListServicesRequest::default())
+            .list_services(ListServicesRequest { stack: stack.to_owned() })
             .await?
             .services
             .into_iter()

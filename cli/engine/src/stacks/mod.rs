@@ -43,7 +43,7 @@ mod routes;
 mod single_service;
 mod spec;
 mod state;
-mod stepwise;
+mod unset_variables;
 mod unsupported_keys;
 mod volumes;
 
@@ -118,7 +118,7 @@ pub struct DeployStack {
     pub prune: bool,
     /// Send the caller's registry credentials to the swarm.
     pub with_registry_auth: bool,
-    /// An image fails the deploy if its registry refuses the look-up and no node has a copy. Otherwise that is a warning.
+    /// A tag that the registry denies and no node has fails the deploy. Otherwise that is a warning.
     pub is_strict: bool,
 }
 
@@ -212,6 +212,7 @@ impl Swarm {
         let stack_state = self.fetch_stack_state(&project.name).await?;
         // Check that the stack's external objects exist first, so that this error does not wait for registry lookups.
         stack_state.require_external_objects_exist(&desired)?;
+        unset_variables::check(project, &desired, &stack_state)?;
         let mut images_by_service = built_images::earlier_builds(project, &stack_state);
         images_by_service.extend(images.clone());
         self.require_built_images_exist(project, &images_by_service).await?;

@@ -78,7 +78,7 @@ pub struct Step {
     /// How many tasks are replaced at a time; 0 means all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallelism: Option<u64>,
-    /// Whether a task stops before the one that replaces it starts (`stop-first`), or after (`start-first`).
+    /// Whether a task stops before the one that replaces it starts (`stop-first`), or after (`start-first`); `None` if the leader chooses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub order: Option<String>,
     /// The host privileges that a service gains.
@@ -188,6 +188,13 @@ impl Plan {
                 let new_content = if *kind == BlobKind::Config { config_content_as_json(spec) } else { Value::Null };
                 step.changes.push(Change { field: DATA_FIELD.to_owned(), before: Value::Null, after: new_content });
                 services.extend(versions.services);
+                if !belongs_to_stack(existing_object.spec.labels.as_ref(), &self.stack) {
+                    step.refused = Some(format!(
+                        "it has other content, and does not belong to stack {}. Give it another `name`, or declare it `external` and \
+                         change it with `skep {kind} update`",
+                        self.stack
+                    ));
+                }
             }
             step.action = Action::Update;
             !step.changes.is_empty()
@@ -286,7 +293,7 @@ impl Plan {
                 if let Some(spec) = spec.filter(|spec| !is_job(spec)) {
                     let update_config = spec.update_config.clone().unwrap_or_default();
                     step.parallelism = Some(update_config.parallelism.unwrap_or(1));
-                    step.order = Some(update_config.order.unwrap_or_else(|| "stop-first".to_owned()));
+                    step.order = update_config.order;
                 }
             }
         }
@@ -376,8 +383,12 @@ pub(super) fn build_stack_plan(
             }
         }
     }
-    for (kind, spec) in desired_stack.secrets_and_configs {
+    for (kind, mut spec) in desired_stack.secrets_and_configs {
         let existing_object = state.secrets_or_configs(kind).get(spec.name.as_deref().unwrap_or_default());
+        // A deploy does not take over what is another stack's, or no stack's.
+        if let Some(foreign) = existing_object.filter(|it| !belongs_to_stack(it.spec.labels.as_ref(), stack)) {
+            spec.labels.clone_from(&foreign.spec.labels);
+        }
         plan.steps.push(plan_secret_or_config(kind, spec, existing_object));
     }
     // Removals come first: other services may be about to take their ports and addresses.
@@ -678,14 +689,16 @@ mod tests {
             let (releases, mut updates) = (crate::stacks::handover::early_releases(&plan), Vec::new());
             for step in plan.steps {
                 let before = releases.get(&step.name).into_iter().flatten();
-                updates.extend(before.map(|it| format!("{} releases {}", it.service.name(), it.routes.concat())));
+                updates.extend(before.map(|it| {
+                    format!("{} keeps {}", it.service.name(), it.service.spec.routes.iter().flatten().count())
+                }));
                 updates.push(step.name);
             }
             updates
         };
         assert_eq!(updates(file("'w:80'", "", "")), ["app_web", "app_api"]);
         for cycle in [file("'w:80'", "'a:80'", ""), file("'w:80'", "", ", depends_on: [api]")] {
-            assert_eq!(updates(cycle), ["app_web releases w", "app_api", "app_web"]);
+            assert_eq!(updates(cycle), ["app_web keeps 0", "app_api", "app_web"]);
         }
     }
 

@@ -12,10 +12,10 @@ use skep_image::PullOptions;
 use super::dry_run::blob_update_request;
 use super::plan::{Action, DATA_FIELD, Plan, Step, StepRequest};
 use super::rollback_checks::RegistryLogins;
-use super::stepwise::{add_step_context_to_error, expected_service_version, updated_service_ids};
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_service;
-use crate::error::Result;
+use crate::docker::service::Service;
+use crate::error::{Error, Result};
 use crate::services::ValidatedSpec;
 use crate::services::image::Pinning;
 use crate::{blobs, networks};
@@ -129,5 +129,77 @@ impl ChangeBuilder<'_> {
             container.registry_login.clone_from(login);
         }
         spec
+    }
+}
+
+/// The IDs of the services that these steps update.
+fn updated_service_ids(steps: &[Step]) -> Vec<String> {
+    let updated_service_id = |step: &Step| match &step.request {
+        StepRequest::Service(_, Some(current_service)) => Some(current_service.id.clone()),
+        _ => None,
+    };
+    steps.iter().filter_map(updated_service_id).collect()
+}
+
+/// The version to send with a service update. It is the planned one, so that the managers reject the update if others
+/// changed the service; or the current one if only secret or config versions differ, which this deploy causes itself.
+fn expected_service_version(planned_service: &Service, current_service: Option<&Service>) -> u64 {
+    let comparable_spec = |service: &Service| {
+        let mut spec = service.spec.clone();
+        if let Some(container) = &mut spec.task_template.container_spec {
+            let files = container.secrets.iter_mut().chain(&mut container.configs).flatten();
+            files.for_each(|file| file.content_version = None);
+        }
+        spec
+    };
+    current_service
+        .filter(|current_service| comparable_spec(current_service) == comparable_spec(planned_service))
+        .unwrap_or(planned_service)
+        .version
+        .index
+}
+
+/// Adds Docker's message for a failed step to an error.
+pub(super) fn add_step_context_to_error(error: Error, step: &Step) -> Error {
+    let verb = match step.action {
+        Action::Create => "create",
+        Action::Remove => "remove",
+        Action::Update | Action::Replace | Action::Compare => "update",
+    };
+    error.because(format!("failed to {verb} {} {}", step.kind.word(), step.name))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::blobs::BlobKind;
+    use crate::docker::blob::{Blob, BlobSpec, Data};
+    use crate::docker::service::Version;
+
+    #[test]
+    fn stack_deploy_sends_planned_service_version_if_spec_changed_after_planning() {
+        let service = |index: u64, image: &str, content: u64| {
+            let config = json!({ "ConfigID": "c", "ContentVersion": content });
+            let container = json!({ "Image": image, "Configs": [config] });
+            let spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": container } });
+            Service { version: Version { index }, spec: serde_json::from_value(spec).unwrap(), ..Service::default() }
+        };
+        let planned = service(7, "a", 1);
+        assert_eq!(
+            expected_service_version(&planned, Some(&service(9, "a", 2))),
+            9,
+            "another config is no change of the service"
+        );
+        assert_eq!(expected_service_version(&planned, Some(&service(9, "b", 1))), 7);
+        assert_eq!(expected_service_version(&planned, None), 7);
+
+        let present = Blob { id: "s".to_owned(), version: Version { index: 5 }, ..Blob::default() };
+        let spec = |text: &str| BlobSpec { data: Some(Data(text.as_bytes().to_vec())), ..BlobSpec::default() };
+        let request = blob_update_request(BlobKind::Secret, &present, &spec("word")).unwrap();
+        assert_eq!((request.r#ref.as_str(), request.seen_version), ("s", 5));
+        assert!(blob_update_request(BlobKind::Secret, &present, &spec("")).is_err(), "it would keep what it holds");
     }
 }

@@ -13,11 +13,13 @@ impl Swarm {
     /// Adds steps that retry failed services. A rolled-back update needs no such step, because its service differs from the Compose file
     /// again.
     pub(super) async fn plan_retries(&self, plan: &mut Plan) -> Result<()> {
-        let mut names_by_id = BTreeMap::new();
+        let (mut names_by_id, has_changes) =
+            (BTreeMap::new(), plan.steps.iter().any(|step| step.kind == Kind::Service));
         for (name, request) in &plan.dormant {
-            // Skip cron jobs, because their next scheduled run serves as the retry.
+            // A cron job's next run is its retry. Beside other changes only jobs are retried, so that a broken service undoes no hotfix.
             if let StepRequest::Service(_, Some(service)) = request
                 && service.spec.schedule.is_none()
+                && (!has_changes || is_job(&service.spec))
             {
                 names_by_id.insert(service.id.clone(), name.clone());
             }

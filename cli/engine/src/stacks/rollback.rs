@@ -108,7 +108,13 @@ impl Swarm {
         options: RollBackStack,
     ) -> Result<Plan> {
         let has_succeeded = |release: &&Release| release.state() == ReleaseState::Succeeded;
-        for release in release_history.iter().rev().filter(has_succeeded) {
+        // A release that was rolled back is no longer good.
+        let was_rolled_back = |release: &Release| {
+            let later_releases =
+                release_history.iter().filter(|later| later.number > release.number).filter(has_succeeded);
+            later_releases.flat_map(|later| &later.options).any(|it| (1..release.number).contains(&it.rollback_to))
+        };
+        for release in release_history.iter().rev().filter(has_succeeded).filter(|it| !was_rolled_back(it)) {
             let plan = self.plan_return(stack, release.number, release_history, options).await?;
             // If a failed deploy has already been rolled back automatically, `deploy || rollback` must not go back any further.
             let is_running = |latest: &&Release| {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use futures::StreamExt;
 use skep_common::duration::{nanoseconds, positive_duration};
 use skep_engine::services::progress::{Event, JobProgress, PROGRESS_TIMEOUT_DEFAULT_NS, Tasks};
@@ -38,10 +38,9 @@ pub(crate) struct WaitOptions {
 }
 
 impl WaitOptions {
-    /// Creates the options for waiting on a service. With `fail_on_rollback`, the progress timeout has a default value.
+    /// Creates the options for waiting on a service.
     pub(crate) fn new(quiet: bool, fail_on_rollback: bool, limits: &WaitLimits) -> Self {
-        let default_timeout = fail_on_rollback.then_some(PROGRESS_TIMEOUT_DEFAULT);
-        let progress_timeout = limits.progress_timeout.map_or(default_timeout, positive_duration);
+        let progress_timeout = limits.progress_timeout.map_or(Some(PROGRESS_TIMEOUT_DEFAULT), positive_duration);
         Self {
             quiet,
             strict: fail_on_rollback,
@@ -65,11 +64,6 @@ impl WaitOptions {
     pub(crate) fn progress_timeout_ns(&self) -> i64 {
         self.progress_timeout.map_or(0, nanoseconds)
     }
-
-    /// Whether the caller relies on the exit code, so that an interrupted wait is an error.
-    pub(crate) fn requires_outcome(&self) -> bool {
-        self.strict || self.timeout.is_some() || self.progress_timeout.is_some()
-    }
 }
 
 /// Completes when `time_limit` has elapsed. Never completes if `time_limit` is `None`.
@@ -80,27 +74,17 @@ pub(crate) async fn expiry(time_limit: Option<Duration>) {
     }
 }
 
-/// Waits for the services with these IDs to converge, unless the command is detached. A timeout or a strict wait overrides `detach`.
+/// Waits for the services with these IDs to converge, unless the command is detached: each in turn, until its tasks have run
+/// for the monitor period or its job is complete.
 pub(crate) async fn wait_unless_detached(
     swarm: &Swarm,
     service_ids: &[String],
     detach: bool,
     options: WaitOptions,
 ) -> Result<()> {
-    if detach && !options.requires_outcome() {
+    if detach {
         return Ok(());
     }
-    wait_with_options(swarm, service_ids, service_ids, options).await
-}
-
-/// Waits for each service in turn, until its tasks have run for the monitor period or its job is complete. A strict wait
-/// fails if one of `updated_ids` was rolled back.
-pub(crate) async fn wait_with_options(
-    swarm: &Swarm,
-    service_ids: &[String],
-    updated_ids: &[String],
-    options: WaitOptions,
-) -> Result<()> {
     let mut deadline = std::pin::pin!(expiry(options.timeout));
     let mut interrupt_signal = std::pin::pin!(tokio::signal::ctrl_c());
     for service_id in service_ids {
@@ -112,12 +96,11 @@ pub(crate) async fn wait_with_options(
                 output::print_line(format!(
                     "Operation continuing in background.\nUse `skep service ps {service_id}` to check progress."
                 ))?;
-                ensure!(!options.requires_outcome(), "interrupted before the update was complete");
-                return Ok(());
+                bail!("interrupted before the update was complete");
             }
         }
     }
-    if options.strict { fail_if_rolled_back(swarm, updated_ids).await } else { Ok(()) }
+    if options.strict { fail_if_rolled_back(swarm, service_ids).await } else { Ok(()) }
 }
 
 async fn fail_if_rolled_back(swarm: &Swarm, ids: &[String]) -> Result<()> {
@@ -174,14 +157,6 @@ pub(crate) async fn warn_of_volumes(swarm: &Swarm, services: &[String], printed:
             eprintln!("WARNING: {}", printable::line(&problem));
         }
     }
-}
-
-/// Prints Docker's last line for each of these settled services, such as "verify: Service ID converged".
-pub(crate) async fn print_final_lines(swarm: &Swarm, ids: &[String]) -> Result<()> {
-    for event in swarm.final_events(ids).await? {
-        ConvergenceView::new(StatusLines::scrolling(false)).show_event(event);
-    }
-    Ok(())
 }
 
 /// Renders convergence events as progress lines.
@@ -360,11 +335,11 @@ mod tests {
     }
 
     #[test]
-    fn progress_timeout_has_a_default_only_in_strict_mode_and_zero_disables_it() {
+    fn progress_timeout_has_a_default_and_zero_disables_it() {
         let limit = |strict, progress_timeout| {
             WaitOptions::new(false, strict, &WaitLimits { timeout: None, progress_timeout }).progress_timeout_ns()
         };
-        assert_eq!([limit(true, None), limit(false, None)], [PROGRESS_TIMEOUT_DEFAULT_NS, 0]);
+        assert_eq!([limit(true, None), limit(false, None)], [PROGRESS_TIMEOUT_DEFAULT_NS; 2]);
         assert_eq!([limit(true, Some(0)), limit(false, Some(7))], [0, 7]);
     }
 

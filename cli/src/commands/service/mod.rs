@@ -67,5 +67,10 @@ async fn find_service(swarm: &Swarm, name: &str) -> Result<Service> {
 
 /// The flags that control image resolution and registry authentication.
 fn image_pinning_options(flags: &Common) -> Pinning {
-    Pinning { no_resolve: flags.no_resolve_image, with_auth: flags.with_registry_auth, ..Pinning::default() }
+    Pinning {
+        no_resolve: flags.no_resolve_image,
+        with_auth: flags.with_registry_auth,
+        is_strict: true,
+        ..Pinning::default()
+    }
 }

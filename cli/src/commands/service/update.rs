@@ -17,8 +17,7 @@ pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
         let swarm = node.engine().swarm().await?;
         let load_pull_options = context::pull_options;
         let with_previous_auth = args.registry_auth_from == "previous-spec";
-        let digest_pinning =
-            Pinning { with_previous_auth, is_strict: args.fail_on_rollback, ..image_pinning_options(&args.common) };
+        let digest_pinning = Pinning { with_previous_auth, ..image_pinning_options(&args.common) };
         let service_edit = edit::service_edit_from_flags(args)?;
         if !args.dry_run && args.format != plan::PRETTY {
             bail!("--format requires --dry-run");
@@ -38,7 +37,11 @@ pub(crate) fn update_service(node: &Node, args: &Update) -> Result<i32> {
             eprintln!("{warning}");
         }
         output::print_line(&args.service)?;
-        let options = converge::WaitOptions::new(args.common.quiet, args.fail_on_rollback, &args.common.limits);
+        let options = converge::WaitOptions::new(
+            args.common.quiet,
+            args.fail_on_rollback && !args.roll_back,
+            &args.common.limits,
+        );
         let ids = [changed_service.id];
         converge::wait_unless_detached(&swarm, &ids, args.common.detach, options).await?;
         converge::warn_of_volumes(&swarm, &ids, &changed_service.warnings).await;
@@ -53,7 +56,7 @@ pub(crate) fn apply_rollout_step(node: &Node, args: &Rollback, rollout_step: Ste
         let changed_service = swarm.step_service(&args.service, rollout_step).await?;
         changed_service.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         output::print_line(&args.service)?;
-        let options = converge::WaitOptions::new(args.quiet, false, &args.limits);
+        let options = converge::WaitOptions::new(args.quiet, matches!(rollout_step, Step::Promote), &args.limits);
         let ids = [changed_service.id];
         converge::wait_unless_detached(&swarm, &ids, args.detach, options).await?;
         converge::warn_of_volumes(&swarm, &ids, &changed_service.warnings).await;

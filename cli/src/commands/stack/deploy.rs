@@ -29,7 +29,7 @@ pub(super) fn deploy_options(flags: &DeployFlags, with_registry_auth: bool) -> R
         resolve: ResolveImage::read(&flags.resolve_image)?,
         prune: flags.prune,
         with_registry_auth,
-        is_strict: false,
+        is_strict: true,
     })
 }
 
@@ -51,8 +51,7 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
     if !args.plan && args.format != plan::PRETTY {
         bail!("--format requires --plan");
     }
-    let is_strict = args.atomic || args.fail_on_rollback;
-    let settings = DeployStack { is_strict, ..deploy_options(&args.deploy, args.with_registry_auth)? };
+    let settings = deploy_options(&args.deploy, args.with_registry_auth)?;
     let deploy_source = match &args.apply {
         Some(file) => load_saved_plan(file, args)?,
         None => DeploySource::Files(Box::new(load_stack_project(&args.deploy.files, &args.stack)?)),
@@ -64,7 +63,9 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         _ => None,
     };
     let images = built_images.as_ref().map(|built_images| built_images.images.clone()).unwrap_or_default();
-    let wait_options = WaitOptions::new(args.quiet, is_strict, &args.limits);
+    let mut wait_options = WaitOptions::new(args.quiet, args.fail_on_rollback, &args.limits);
+    // Nobody waits for a detached release, so its services may wait for a node for as long as it takes.
+    wait_options.progress_timeout.take_if(|_| args.detach && args.limits.progress_timeout.is_none());
     let options = ReleaseOptions { atomic: args.atomic, ..release_options(args.message.as_deref(), wait_options) };
     let pull_options = context::registry_options()?;
     context::block_on(async {
@@ -82,12 +83,10 @@ pub(super) fn deploy_stack(node: &Node, args: &Deploy) -> Result<i32> {
         }
         let plan_warnings = first_plan.warnings.clone();
         let started_release = start_release(&swarm, first_plan, make_plan, settings, &options, &pull_options).await?;
-        let should_detach = args.detach.unwrap_or(!args.atomic && !args.limits.is_set());
-        // If the deploy did not start a release on the leader, only this CLI process can enforce a time limit.
-        if !should_detach || args.fail_on_rollback || (started_release.release.is_none() && args.limits.is_set()) {
-            wait_for_deploy(&swarm, &started_release, wait_options).await?;
-        } else if let Some(release) = &started_release.release {
-            wait::warn_of_blocked_services(release);
+        if args.detach {
+            wait::warn_of_blocked_services(&started_release.release);
+        } else {
+            wait::wait_for_release(&swarm, &started_release, wait_options).await?;
         }
         converge::warn_of_volumes(&swarm, &started_release.deployed.services, &plan_warnings).await;
         Ok(0)
@@ -146,20 +145,6 @@ pub(super) async fn start_release(
             }
         }
     }
-}
-
-pub(super) async fn wait_for_deploy(
-    swarm: &Swarm,
-    started_release: &StartedRelease,
-    options: WaitOptions,
-) -> Result<()> {
-    if let Some(release) = &started_release.release {
-        return wait::wait_for_release(swarm, release, options).await;
-    }
-    let deployed_stack = &started_release.deployed;
-    let awaited_services =
-        [deployed_stack.services.clone(), swarm.unsettled_services(&deployed_stack.unchanged).await?].concat();
-    converge::wait_with_options(swarm, &awaited_services, &deployed_stack.services, options).await
 }
 
 /// Loads a plan saved by `stack plan --out`.

@@ -10,8 +10,8 @@ use skep_engine::stacks::{
 };
 use skep_engine::time::timestamp;
 
-use super::deploy::{release_options, start_release, wait_for_deploy};
-use super::plan;
+use super::deploy::{release_options, start_release};
+use super::{plan, wait};
 use crate::args::stack::{Diff, History, Rollback};
 use crate::commands::service::converge::{self, WaitOptions};
 use crate::context::{self, Node};
@@ -92,16 +92,16 @@ fn to_row(release: &Release, modified_services: &str, should_truncate: bool) -> 
 }
 
 /// The distinct images of a stack release, starting with the images of the changed services.
-fn list_images(release: &Release, omit_digests: bool) -> Vec<&str> {
+fn list_images(release: &Release, shortens_digests: bool) -> Vec<String> {
     let mut services = Vec::from_iter(&release.services);
     services.retain(|service| !service.is_external && service.action() != ReleaseAction::Remove);
     services.sort_by_key(|service| service.action() == ReleaseAction::Keep);
-    let names = services.into_iter().map(|service| match service.image.split_once('@') {
-        Some((name, _)) if omit_digests => name,
-        _ => service.image.as_str(),
+    let names = services.into_iter().map(|service| match service.image.split_once("@sha256:") {
+        Some((name, digest)) if shortens_digests => format!("{name}@{digest:.8}"),
+        _ => service.image.clone(),
     });
     let mut seen_images = BTreeSet::new();
-    names.filter(|name| seen_images.insert(*name)).collect()
+    names.filter(|name| seen_images.insert(name.clone())).collect()
 }
 
 /// Implements `skep stack diff`.
@@ -146,7 +146,7 @@ pub(super) fn roll_back_stack(node: &Node, args: &Rollback) -> Result<i32> {
         let plan_warnings = initial_plan.warnings.clone();
         let started_release = start_release(&swarm, initial_plan, replan, settings, &options, &pull_options).await?;
         if !args.detach {
-            wait_for_deploy(&swarm, &started_release, wait_options).await?;
+            wait::wait_for_release(&swarm, &started_release, wait_options).await?;
         }
         converge::warn_of_volumes(&swarm, &started_release.deployed.services, &plan_warnings).await;
         Ok(0)

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use skep_engine::services::ListServices;
 use skep_engine::services::progress::{ServiceCheck, ServiceOutcome};
 use skep_engine::stacks::{
-    Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState, stack_filters,
+    Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState, StartedRelease,
+    stack_filters,
 };
 use skep_engine::swarm::Swarm;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::service::converge::{
-    PROGRESS_TIMEOUT_DEFAULT, StatusLines, WaitOptions, describe_failure, expiry, log_excerpt, print_final_lines,
+    PROGRESS_TIMEOUT_DEFAULT, StatusLines, WaitOptions, describe_failure, expiry, log_excerpt,
 };
-use crate::format::{output, printable};
+use crate::format::printable;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the client fetches the reasons why services have not converged yet.
@@ -26,7 +27,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
 /// Waits until the release has ended, or until all that remains is the promotion of a canary.
-pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: WaitOptions) -> Result<()> {
+pub(super) async fn wait_for_release(swarm: &Swarm, started: &StartedRelease, options: WaitOptions) -> Result<()> {
+    let release = &started.release;
     let mut release_follower = Follower {
         swarm,
         release: release.clone(),
@@ -40,22 +42,25 @@ pub(super) async fn wait_for_release(swarm: &Swarm, release: &Release, options: 
         _ = tokio::signal::ctrl_c() => {
             let hint = format!("Use `skep stack history {}` to check progress.", release.stack);
             if release_follower.release.failure.is_none() {
-                ensure!(!options.requires_outcome(), "interrupted before the update was complete. {hint}");
-                output::print_line(format!("Operation continuing in background.\n{hint}"))?;
-                return Ok(());
+                bail!("interrupted before the release was complete; it goes on. {hint}");
             }
+        }
+    }
+    if release_follower
+        .release
+        .services
+        .iter()
+        .any(|it| matches!(it.stage(), ReleaseStage::Reverted | ReleaseStage::Reverting))
+    {
+        for name in &started.deployed.changed_secrets {
+            eprintln!(
+                "WARNING: secret {name} has its previous value again. If that is no longer valid, run `skep secret update {name}`"
+            );
         }
     }
     release_follower.report(options)?;
     warn_of_other_services(swarm, &release_follower.release).await;
-    let settled_ids = release_follower.settled_services();
-    // A rollback skips jobs, so "job complete" would be wrong.
-    let is_rollback = release.options.as_ref().is_some_and(|options| options.rollback_to != 0);
-    if options.quiet || is_rollback || settled_ids.is_empty() {
-        Ok(())
-    } else {
-        print_final_lines(swarm, &settled_ids).await
-    }
+    Ok(())
 }
 
 /// Names the changes that wait while an unchanged service has not converged, since they may wait for ever.
@@ -162,16 +167,6 @@ impl Follower<'_> {
         }
     }
 
-    /// The IDs of the services whose progress was shown, and that have converged, possibly after their own rollback.
-    fn settled_services(&self) -> Vec<String> {
-        let is_settled = |service: &&ReleaseService| {
-            matches!(service.stage(), ReleaseStage::Done | ReleaseStage::Canary | ReleaseStage::Failed)
-                && service.action() != ReleaseAction::Remove
-                && self.screen.has_line(&service.name)
-        };
-        self.release.services.iter().filter(is_settled).map(|service| service.service_id.clone()).collect()
-    }
-
     fn failure_text(&self) -> String {
         let cause = self.release.failure.as_ref().map(describe_failure).unwrap_or_default();
         format!("release {} failed: {cause}{}", self.release.number, self.log.as_deref().unwrap_or_default())
@@ -192,11 +187,9 @@ impl Follower<'_> {
             (ReleaseState::Superseded, None) => {
                 bail!("release {number} was superseded by a later one: see `skep stack history {stack}`")
             }
-            _ if is_tolerated(release, options) => eprintln!(
-                "WARNING: {}\n{}\nUse --fail-on-rollback or --atomic to make this an error.",
-                self.failure_text(),
-                describe_aftermath(release)
-            ),
+            _ if is_tolerated(release, options) => {
+                eprintln!("WARNING: {}\n{}", self.failure_text(), describe_aftermath(release))
+            }
             _ => bail!("{}\n{}", self.failure_text(), describe_aftermath(release)),
         }
         Ok(())
@@ -233,7 +226,7 @@ fn is_at_rest(release: &Release, service_checks: &[ServiceCheck], options: WaitO
         }
 }
 
-/// Whether a failed release still exits with 0, as in Docker: the failed updates were rolled back by their failure action, and no service's
+/// Whether a failed release exits with 0 under `--fail-on-rollback=false`: the failed updates were rolled back by their failure action, and no service's
 /// change was withheld.
 fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
     let Some(failure) = release.failure.as_ref().filter(|it| it.kind() == ReleaseFailureKind::RolledBack) else {
@@ -242,6 +235,7 @@ fn is_tolerated(release: &Release, options: WaitOptions) -> bool {
     let is_stage_acceptable = |service: &ReleaseService| match service.stage() {
         ReleaseStage::Failed => service.name == failure.service || service.failure_kind == Some(failure.kind),
         ReleaseStage::Skipped => service.action() == ReleaseAction::Keep,
+        ReleaseStage::Reverted => service.name == failure.service,
         ReleaseStage::Applied => release.state() == ReleaseState::Running,
         _ => true,
     };
@@ -299,7 +293,7 @@ fn describe_aftermath(release: &Release) -> String {
         (ReleaseState::Superseded, _) => {
             format!("A later release has superseded it: see `skep stack history {stack}`.")
         }
-        (_, 0) => "The stack has no earlier good release.".to_owned(),
+        (_, 0) => format!("The stack has no earlier good release, so its services stay: see `skep stack ps {stack}`."),
         (_, last_good) if release.options.as_ref().is_some_and(|options| options.rollback_to == last_good) => {
             format!("Release {last_good} no longer works. `skep stack history {stack}` lists the earlier ones.")
         }
@@ -311,20 +305,15 @@ fn describe_aftermath(release: &Release) -> String {
             )
         }
     };
+    let kept_services = release.services.iter().filter(|it| {
+        it.stage() == ReleaseStage::Failed
+            && release.rollback_failure.is_some()
+            && it.failure_kind() == ReleaseFailureKind::Refused
+    });
+    let kept_lines = kept_services.map(|it| format!("Not undone: {}: {}", it.name, printable::line(&it.message)));
     let summary_lines =
         services_by_outcome.iter().map(|(outcome_label, names)| format!("{outcome_label}: {}", names.join(", ")));
-    summary_lines.chain([conclusion]).chain(advise_on_unchanged_service(release)).collect::<Vec<_>>().join("\n")
-}
-
-/// An atomic release also fails for a service that it leaves as it is, because a change of another service may have broken that.
-fn advise_on_unchanged_service(release: &Release) -> Option<String> {
-    let failure = release.failure.as_ref().filter(|_| release.state() == ReleaseState::RolledBack)?;
-    let service =
-        release.services.iter().find(|it| it.name == failure.service && it.action() == ReleaseAction::Keep)?;
-    Some(format!(
-        "The release did not change {}. If that was broken before, deploy without --atomic to keep the other changes.",
-        service.name
-    ))
+    summary_lines.chain(kept_lines).chain([conclusion]).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

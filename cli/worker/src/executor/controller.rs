@@ -215,8 +215,16 @@ impl Controller for TaskController {
                 config.device_requests.extend(gpus::request_for(&task, || executor.runtime.devices())?);
                 let created_container = executor.runtime.create_for_start(&config).map_err(from_runtime_error)?;
                 tracing::debug!(container.id = %created_container.id, "created");
-                executor.set_task_container(&task, Some(created_container.id));
-                Ok(())
+                executor.set_task_container(&task, Some(created_container.id.clone()));
+                // The old task stops once this one is prepared, so refuse an image that would hide its data now.
+                let (record, _) = executor.runtime.record(&created_container.id).map_err(from_runtime_error)?;
+                match task_data::check_image_keeps_data(&executor.runtime, &task, &record) {
+                    Err(error @ ExecutorError::Fatal(_)) => {
+                        set_cause(TaskReason::DataUnavailable.into());
+                        Err(error)
+                    }
+                    _ => Ok(()),
+                }
             })
         };
         self.executor.starts.run_with_permit(create_container).await

@@ -89,7 +89,7 @@ mirror! { TaskSpec {
     many: [networks]
 }}
 mirror! { UpdateConfig {
-    plain: [parallelism delay_ns monitor_ns max_failure_ratio progress_deadline_ns canary max_unavailable],
+    plain: [parallelism delay_ns monitor_ns max_failure_ratio progress_deadline_ns canary max_unavailable has_no_order],
     kind: [failure_action order]
 }}
 mirror! { PortConfig { plain: [name target_port published_port masquerade host_ip], kind: [protocol publish_mode] } }

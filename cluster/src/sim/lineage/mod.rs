@@ -93,7 +93,9 @@ fn random_operator_actions_neither_lose_nor_mix_up_data() {
 
 #[test]
 fn volume_simulation_finds_no_data_safety_violation_for_regression_seeds() {
-    for seed in [57, 303, 577, 616, 628, 676, 713, 774, 895, 1068, 1186, 1318, 1421, 1560, 1795, 1994] {
+    for seed in
+        [57, 303, 577, 616, 628, 676, 713, 774, 895, 1068, 1186, 1318, 1421, 1552, 1560, 1795, 1887, 1894, 1975, 1994]
+    {
         let outcome = run(Release::Current, &Action::generate(seed, ACTIONS_PER_SEED), |_| true);
         assert!(outcome.oracle.violated.is_empty(), "seed {seed}: {}", outcome.report());
     }

@@ -192,6 +192,8 @@ impl Operator {
 
     fn ticks(&mut self, count: usize) -> Result<(), String> {
         for second in 0..count {
+            // A failed release may be undone at any time.
+            STACKS.into_iter().for_each(|stack| self.forget_unread_labels(stack));
             self.send_requests()
                 .map_err(|violation| format!("{}\nafter {second} s: {violation}", self.log.join("\n")))?;
             self.world.tick();

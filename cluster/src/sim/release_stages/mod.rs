@@ -1,5 +1,6 @@
 //! Scenario tests of stack releases, and their fixture.
 
+mod crashes;
 mod handover;
 mod history;
 mod needs;

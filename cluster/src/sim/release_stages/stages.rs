@@ -155,7 +155,7 @@ fn atomic_stack_deploy_rolls_back_to_what_served_without_rerunning_jobs() {
     site.options.atomic = true;
     site.world.set_fate("m1", Fate::Fails);
     assert_eq!(site.deploy(&[file("m2", "v3"), vec![("new", one("missing"))]].concat()), ReleaseState::RolledBack);
-    assert_eq!(site.failure(), ("new", ReleaseFailureKind::NoProgress));
+    assert_eq!(site.failure(), ("new", ReleaseFailureKind::TasksFailed));
     assert_eq!((specs(&site), site.running("app"), site.service("new")), (good, vec!["v1"], None));
     assert_eq!(site.world.view.blobs_named("conf").next().unwrap().version, 2);
 }
@@ -230,7 +230,7 @@ fn atomic_release_returns_to_what_served_although_no_release_has_succeeded_since
         site.ticks(30);
     }
     site.options = ReleaseOptions { atomic: true, progress_timeout_ns: 20 * SECOND, ..ReleaseOptions::default() };
-    assert_eq!(site.deploy(&[("web", one("v4")), ("other", homeless)]), ReleaseState::RolledBack);
+    assert_eq!(site.deploy(&[("web", one("bad")), ("other", homeless)]), ReleaseState::RolledBack);
     assert_eq!(site.running("web"), ["v3"]);
 }
 
@@ -265,13 +265,13 @@ fn config_that_tasks_get_in_place_waits_for_the_migration() {
 }
 
 #[test]
-fn release_names_the_task_that_a_paused_node_keeps_at_the_old_version() {
+fn release_fails_if_a_paused_node_keeps_a_task_at_the_old_version() {
     let global = |image| ServiceSpec { mode: Mode::Global, ..one(image) };
     let mut site = Site::with(&[("web", global("v1"))]);
     site.world.set_availability("node1", crate::model::NodeAvailability::Pause).unwrap();
-    assert_eq!(site.deploy(&[("web", global("v2"))]), ReleaseState::Succeeded);
+    assert_eq!(site.deploy(&[("web", global("v2"))]), ReleaseState::Failed);
     let message = &site.release().services[0].message;
-    assert!(message.contains("another version") && message.contains("node1, which takes no new tasks"), "{message}");
+    assert!(message.contains("keeps its old version, because node1 takes no new tasks"), "{message}");
 }
 
 /// A site whose deploy has started the migration "slow", and that migration's task.

@@ -58,7 +58,7 @@ fn crowded() -> Result<()> {
         swarm::fetch(manager, node, ports[sent % CROWD], "/").map(drop)
     });
     let ((), failures) = swarm::under_load(&lab.nodes, vec![client], || {
-        manager.skep(&["node", "update", "--availability", "drain", &drained.name]).ok();
+        manager.skep(&["node", "update", "--availability", "drain", "--wait=false", &drained.name]).ok();
         wait_until(LIMIT * 5, "the node to be empty", || match leaks::connected(drained) {
             0 => Ok(()),
             remaining => Err(format!("{remaining} are left")),
@@ -97,7 +97,7 @@ fn requests() -> Result<()> {
     }
     manager.skep(&["service", "update", "--force", "--update-monitor", "0s", "web"]).ok();
     manager.skep(&["service", "scale", "web=3"]).ok();
-    manager.skep(&["node", "update", "--availability", "drain", &lab.node(2).name]).ok();
+    manager.skep(&["node", "update", "--availability", "drain", "--wait=false", &lab.node(2).name]).ok();
     wait_until(LIMIT, "the node to be empty", || {
         let remaining = swarm::containers(lab.node(2));
         remaining.is_empty().then_some(()).ok_or(format!("{remaining:?}"))

@@ -110,7 +110,7 @@ impl Bench<'_> {
         let service = |number| format!("  service{number}: {{image: app, build: ., deploy: {{replicas: 0}}}}\n");
         self.write("many.yaml", &format!("services:\n{}", (0..SERVICES).map(service).collect::<String>()))?;
         let before = self.remote.connections();
-        let took = ms(timed(&mut self.over_ssh(&["stack", "deploy", "--build", "-c", "many.yaml", "many"]))?);
+        let took = ms(timed(&mut self.over_ssh(&["stack", "deploy", "-d", "--build", "-c", "many.yaml", "many"]))?);
         let connections = self.remote.connections() - before;
         println!(
             "a stack of {SERVICES} services without tasks: {took:.0} ms; SSH connections: {connections}; target: 1"

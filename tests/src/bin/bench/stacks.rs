@@ -42,7 +42,7 @@ pub(crate) fn measure(rounds: usize) -> Result<()> {
         let times = (0..rounds).map(|_| Ok(ms(timed(&mut node.command(&["stack", "plan", "-c", &file, "bench"]))?)));
         Ok(median(&times.collect::<Result<Vec<f64>>>()?))
     };
-    let deploy = || timed(&mut node.command(&["stack", "deploy", "-c", &file, "bench"]));
+    let deploy = || timed(&mut node.command(&["stack", "deploy", "-d", "-c", &file, "bench"]));
     let new = plan()?;
     let first_deploy = ms(deploy()?);
     wait_settled(node);

@@ -113,7 +113,7 @@ mod extended {
             "ports: ['80:80', '443:443']\n    volumes: ['{}:/traefik:ro', '/var/run/docker.sock:/var/run/docker.sock:ro']",
             client("proxies/bin/traefik").unwrap().display()
         );
-        one.skep(&["stack", "deploy", "-c", &write_stack(&lab, &edge), "site"]).ok();
+        one.skep(&["stack", "deploy", "-d", "-c", &write_stack(&lab, &edge), "site"]).ok();
         site.wait(one, SHOP, 200);
         let clients = ["--http2", "--http1.1 -H Connection:close"].map(|flags| {
             site.curl(one, &format!("--fail --fail-early -o /dev/null --rate 10/s {flags} {SHOP}?[1-20]"))

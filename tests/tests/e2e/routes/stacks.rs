@@ -27,7 +27,7 @@ secrets:
     );
     let file = lab.directory().join("shop.yaml");
     fs::write(&file, stack).unwrap();
-    site.run_with_file("stack deploy shop -c", &file);
+    site.run_with_file("stack deploy -d shop -c", &file);
     site.wait(one, WEB, 200).assert(200, &["port=80"]);
     site.request(one, "https://web.internal/admin").assert(401, &[]);
     site.request(one, "-u alice:swordfish https://web.internal/admin").assert(200, &["port=8080"]);
@@ -41,7 +41,7 @@ fn a_stack_with_traefik_middlewares_serves_unchanged() {
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     let pebble = site.start_acme(DAY);
     site.run("swarm update --proxy-labels traefik");
-    site.run_with_file("stack deploy office -c", &script("routes/office.yaml"));
+    site.run_with_file("stack deploy -d office -c", &script("routes/office.yaml"));
     site.wait(one, "-b session=valid https://office.example.com/mail", 200).assert(200, &["user=alice"]);
     let request = |line: &str| site.request(one, line);
     request("https://office.example.com/mail").assert(401, &["sign in to see /mail"]);
@@ -58,7 +58,7 @@ fn traefik_labels_can_be_turned_on_after_the_deploy() {
     let lab = Lab::new(1).unwrap().patient();
     let (site, one) = (Site::new(&lab, 1), lab.node(1));
     site.run("network create -d overlay edge");
-    site.run_with_file("stack deploy wiki -c", &script("routes/wiki.yaml"));
+    site.run_with_file("stack deploy -d wiki -c", &script("routes/wiki.yaml"));
     swarm::wait_running(one, "wiki_app", 1);
     assert_eq!(site.run("route ls --format {{.Host}}"), "");
     let database = site.run("service ps -q wiki_database");

@@ -31,7 +31,7 @@ fn start(lab: &Lab) -> Project<'_> {
 fn deploy_output(project: &Project<'_>, command: &str, stack: &str) -> Finished {
     project.file("output", &project.run(&Vec::from_iter(command.split(' '))).ok());
     let output = File::open(project.directory.join("output")).unwrap();
-    finish(project.node.command(&["stack", "deploy", "-c", "-", stack]).stdin(output).current_dir("/"))
+    finish(project.node.command(&["stack", "deploy", "-d", "-c", "-", stack]).stdin(output).current_dir("/"))
 }
 
 fn volume(project: &Project<'_>, service: &str) -> String {
@@ -43,7 +43,7 @@ fn volume(project: &Project<'_>, service: &str) -> String {
 fn stack_deploy_of_stack_config_output_names_volumes_after_the_target_stack() {
     let lab = Lab::new(1).unwrap();
     let project = start(&lab);
-    project.run(&["stack", "deploy", "-c", "compose.yaml", "prod"]).ok();
+    project.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "prod"]).ok();
     for command in ["stack config -c compose.yaml", "stack config -c compose.yaml --skip-interpolation"] {
         assert_eq!(deploy_output(&project, command, "prod").ok(), "");
         deploy_output(&project, command, "staging").ok();
@@ -79,6 +79,6 @@ fn stack_deploy_refuses_to_leave_volumes_named_after_project_directory() {
     project.file("empty/.gitkeep", "");
     project.file("compose.yaml", &FILE.replace("'data:/data'", &format!("'{}:/data'", empty.display())));
     project
-        .run(&["stack", "deploy", "-c", "compose.yaml", "prod"])
+        .run(&["stack", "deploy", "-d", "-c", "compose.yaml", "prod"])
         .fails_saying(1, &["/data has its files in app_data"]);
 }

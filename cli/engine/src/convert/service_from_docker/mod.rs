@@ -241,8 +241,11 @@ fn merge_update_config(
     docker_config: &docker::UpdateConfig,
     may_roll_back: bool,
 ) -> Result<()> {
-    let config =
-        config.get_or_insert_with(|| UpdateConfig { parallelism: PARALLELISM_DEFAULT, ..UpdateConfig::default() });
+    let config = config.get_or_insert_with(|| UpdateConfig {
+        parallelism: PARALLELISM_DEFAULT,
+        has_no_order: true,
+        ..UpdateConfig::default()
+    });
     set_if_some(&mut config.parallelism, docker_config.parallelism.as_ref());
     set_if_some(&mut config.delay_ns, docker_config.delay.as_ref());
     config.monitor_ns = docker_config.monitor.or(config.monitor_ns);
@@ -265,6 +268,7 @@ fn merge_update_config(
     })?;
     if let Some(update_order) = update_order {
         config.set_order(update_order);
+        config.has_no_order = false;
     }
     Ok(())
 }

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use skep_cluster::api::{CheckServicesRequest, GetReleaseRequest, ListServicesRequest, Release, ServiceCheck};
-use skep_cluster::model::{Service, UpdateState};
+use skep_cluster::api::{CheckServicesRequest, GetReleaseRequest, Release, ServiceCheck};
 use skep_common::duration::nanoseconds;
 use tokio::time::timeout;
 
-use super::{Event, next_run_event};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
@@ -37,31 +35,6 @@ impl Swarm {
     /// Asks the leader whether one service has converged.
     pub(crate) async fn check_service(&self, id: &str) -> Result<Option<ServiceCheck>> {
         Ok(self.check_services(&[id.to_owned()], None).await?.pop())
-    }
-
-    /// Returns the last progress events that [`Swarm::follow_service`] would emit for each service in `ids`, without waiting. The caller
-    /// must already know that these services need no more waiting.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`] if there is no leader for a long time.
-    pub async fn final_events(&self, ids: &[String]) -> Result<Vec<Event>> {
-        let response = request_across_elections(|| self.client().list_services(ListServicesRequest::default())).await?;
-        let services: Vec<Service> = response.services.into_iter().map(Service::from).collect();
-        let events_for_service = |service: &Service| {
-            let converged_event = Event::Converged(service.id.to_string());
-            match service.update_status.clone().map(|status| (status.state, status.message)) {
-                _ if service.spec.schedule.is_some() => vec![next_run_event(service)],
-                _ if service.spec.mode.is_job() => vec![Event::JobComplete],
-                Some((UpdateState::Canary, message)) => vec![Event::Canary(message)],
-                Some((UpdateState::RollbackCompleted, message)) => vec![converged_event, Event::RolledBack(message)],
-                _ => vec![converged_event],
-            }
-        };
-        Ok(ids
-            .iter()
-            .filter_map(|id| services.iter().find(|candidate_service| candidate_service.id == id.as_str()))
-            .flat_map(events_for_service)
-            .collect())
     }
 
     /// The current state of a stack release, or `None` if the release was removed.

@@ -72,7 +72,7 @@ fn service_progress_ends_when_exited_task_will_not_restart() {
     let end = |state: TaskState, err: &str| {
         let mut service = service(1);
         let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
-        let condition = RestartCondition::None.into();
+        let condition = skep_cluster::api::RestartCondition::None.into();
         spec.restart = Some(skep_cluster::api::RestartPolicy { condition, ..Default::default() });
         let mut task = Task { spec: Some(spec.clone()), ..task(1, state, 7) };
         task.status.as_mut().unwrap().err = err.to_owned();

@@ -51,12 +51,10 @@ impl<'a> Watchdog<'a> {
         let route_grace = self.options.progress_timeout.unwrap_or(PROGRESS_TIMEOUT_DEFAULT);
         loop {
             let outcome = self.check(Some(route_grace), &show_cause).await?;
-            let can_end = self.options.requires_outcome() || self.detail.kind() == ReleaseFailureKind::RouteRefused;
             match outcome {
                 ServiceOutcome::Canary => break,
                 ServiceOutcome::Converged if self.detail.cause.is_empty() => break,
-                ServiceOutcome::Stalled if can_end => {}
-                ServiceOutcome::Converged | ServiceOutcome::Stalled => {
+                ServiceOutcome::Converged => {
                     eprintln!("WARNING: {}", describe_failure(&self.detail));
                     break;
                 }
@@ -77,6 +75,11 @@ impl<'a> Watchdog<'a> {
         let limit_ns = self.options.progress_timeout_ns();
         match service_check.outcome() {
             ServiceOutcome::Failed => return Err(self.error("").await),
+            ServiceOutcome::Stalled
+                if self.detail.kind() == ReleaseFailureKind::TasksFailed && self.options.progress_timeout.is_some() =>
+            {
+                return Err(self.error("").await);
+            }
             ServiceOutcome::Stalled if (1..=stalled_ns).contains(&limit_ns) => {
                 return Err(self.error(&format!("no progress for {}: ", duration::display(limit_ns))).await);
             }

@@ -55,7 +55,7 @@ impl<'a> Comparison<'a> {
         import.arg("--traefik-static").arg(files.join("static.yaml"));
         finish(import.arg("--traefik-dynamic").arg(files.join("dynamic.yaml"))).ok();
 
-        let mut deploy = node.command(&["stack", "deploy", "site"]);
+        let mut deploy = node.command(&["stack", "deploy", "-d", "site"]);
         deploy.arg("-c").arg(self.scripts.join("stack.yaml")).arg("-c").arg(files.join("labels.yaml"));
         deploy.env("SCRIPTS", &self.scripts).env("DATA", &self.data).env("PROFILE", profile);
         finish(deploy.env("TRAEFIK", client("proxies/bin/traefik").unwrap())).ok();

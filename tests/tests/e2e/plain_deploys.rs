@@ -1,0 +1,193 @@
+//! Without any flag, exit 0 means that the new version runs, and a failed change leaves the old one serving.
+
+use std::fs;
+
+use skep_tests::api::{Api, finish};
+use skep_tests::program::Followed;
+use skep_tests::rogue::Fault;
+use skep_tests::{Finished, Lab, swarm};
+
+use crate::volume_inventory::deploy;
+use crate::volume_moves::{skep, wait_output};
+
+const QUICK: &str = "stop_signal: SIGKILL, deploy: {update_config: {monitor: 500ms}, restart_policy: {delay: 100ms}}";
+
+fn new_swarm(nodes: u8) -> Lab {
+    let lab = Lab::new(nodes).unwrap();
+    swarm::form(&lab, 1);
+    lab
+}
+
+fn site(image: &str, version: u8) -> String {
+    format!(
+        "services: {{web: {{image: {image}, ports: ['8080:80'], environment: [V={version}], deploy: {{update_config: {{monitor: 1s}}}}}}}}"
+    )
+}
+
+fn sleeper(keys: &str) -> String {
+    format!("{{image: busybox, command: sleep 1000, {QUICK}, {keys}}}")
+}
+
+#[test]
+fn site_answers_every_request_through_a_good_deploy_a_missing_tag_and_a_crash() {
+    let lab = new_swarm(2);
+    let manager = lab.node(1);
+    let output = deploy(manager, "--prune", "s", &site("nginx", 1)).ok();
+    assert!(output.ends_with("Release 1 succeeded."), "{output}");
+    swarm::wait_answers(&lab, 8080, 1);
+    swarm::visited(&lab, 8080, || {
+        deploy(manager, "--prune", "s", &site("nginx", 2)).ok();
+        deploy(manager, "--prune", "s", &site("nginx:lastest", 3))
+            .fails_saying(1, &["cannot look up", "Check the tag"]);
+        deploy(manager, "--prune", "s", &site("busybox, command: 'false'", 4))
+            .fails_saying(1, &["release 3 failed", "was undone"]);
+    });
+    assert_eq!(skep(manager, "service exec s_web printenv V").ok(), "2");
+    skep(manager, "stack rm s").ok();
+    assert_eq!(lab.nodes.iter().map(|node| skep(node, "ps -q").ok()).collect::<String>(), "");
+}
+
+#[test]
+fn missing_tag_is_refused_for_dockers_clients_too() {
+    let lab = new_swarm(1);
+    let api = Api::serve(lab.node(1), "tags").unwrap();
+    api.docker(&["service", "create", "-d", "--name", "web", "nginx:lastest"]).fails_saying(1, &["Check the tag"]);
+    skep(lab.node(1), "service create --name web nginx:lastest").fails_saying(1, &["Check the tag"]);
+    assert_eq!(skep(lab.node(1), "service ls -q").ok(), "");
+}
+
+#[test]
+fn old_task_keeps_its_host_port_until_the_new_image_has_arrived() {
+    let lab = new_swarm(1);
+    let (node, registry) = (lab.node(1), crate::images::rogue(&lab, 5004, Fault::Halting));
+    skep(node, "service create --name web --update-monitor 500ms -p mode=host,published=8080,target=80 nginx").ok();
+    let image = format!("{}:5004/library/busybox:latest", lab.gateway());
+    let mut update =
+        Followed::start(&mut node.command(&["service", "update", "--image", &image, "--args", "sleep 1000", "web"]))
+            .unwrap();
+    update.until("preparing");
+    assert_eq!(
+        skep(node, "service ps -f desired-state=running --format {{.Image}} web").ok().matches("nginx").count(),
+        1
+    );
+    swarm::fetch(node, node, 8080, "/").unwrap();
+    registry.go_on();
+    assert_eq!(update.finish().unwrap(), 0);
+}
+
+#[test]
+fn paused_update_runs_the_previous_version_also_after_a_late_crash_loop() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    skep(
+        node,
+        "service create --name app --init --update-monitor 500ms --restart-delay 100ms -e V=1 busybox sleep 1000",
+    )
+    .ok();
+    node.skep(&["service", "update", "--env-add", "V=2", "--args", "false", "app"]).fails_saying(1, &["update paused"]);
+    wait_output(node, "service exec app printenv V", "1");
+    node.skep(&["service", "update", "-d", "--env-add", "V=3", "--args", "sh -c 'sleep 2; false'", "app"]).ok();
+    wait_output(node, "service exec app printenv V", "3");
+    wait_output(node, "service inspect -f {{.UpdateStatus.State}} app", "paused");
+    wait_output(node, "service exec app printenv V", "1");
+}
+
+#[test]
+fn hotfix_succeeds_beside_a_broken_service_and_one_that_ends() {
+    let lab = new_swarm(1);
+    let stack = |version: u8| {
+        format!(
+            "services: {{web: {}, once: {{image: busybox, command: 'true', environment: [V={version}]}}, broken: {{image: busybox, \
+             command: 'false', {QUICK}}}}}",
+            sleeper(&format!("environment: [V={version}]"))
+        )
+    };
+    let alone = format!("services: {{broken: {{image: busybox, command: 'false', {QUICK}}}}}");
+    deploy(lab.node(1), "--prune", "s", &alone).fails_saying(1, &["s_broken", "keep failing", "its services stay"]);
+    for version in [1, 2] {
+        let hotfix = deploy(lab.node(1), "--prune", "s", &stack(version));
+        assert!(
+            hotfix.code == 0 && hotfix.stderr.contains("s_broken: it was not changed, and does not work"),
+            "{hotfix}"
+        );
+    }
+    assert_eq!(skep(lab.node(1), "service exec s_web printenv V").ok(), "2");
+}
+
+#[test]
+fn failed_release_leaves_an_image_that_has_run_on_its_volume() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    for image in ["db:1", "db:2"] {
+        skep(node, &format!("run --name base busybox touch /{image}")).ok();
+        node.skep(&["commit", "--change", "VOLUME /db", "base", image]).ok();
+        skep(node, "rm base").ok();
+    }
+    let stack = |image: &str, script: &str| {
+        format!(
+            "services: {{db: {{image: '{image}', command: sleep 1000, volumes: ['data:/db'], {QUICK}}}, migrate: {{image: busybox, \
+             command: [sh, -c, '{script}'], depends_on: [db], deploy: {{mode: replicated-job, restart_policy: {{condition: none}}}}}}}}\n\
+             volumes: {{data: {{}}}}"
+        )
+    };
+    deploy(node, "--prune", "s", &stack("db:1", "true")).ok();
+    deploy(node, "--prune", "s", &stack("db:2", "false"))
+        .fails_saying(1, &["s_migrate", "Not undone: s_db", "keeps the new image"]);
+    skep(node, "service exec s_db ls /db:2").ok();
+}
+
+#[test]
+fn rollback_keeps_volumes_and_secrets_and_skips_a_release_that_was_rolled_back() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let stack = |version: u8, mounts: &str| {
+        let web = sleeper(&format!("environment: [V={version}], volumes: [{mounts}], secrets: [key]"));
+        format!("services: {{web: {web}}}\nvolumes: {{data: {{}}}}\nsecrets: {{key: {{content: old}}}}")
+    };
+    (1..=3).for_each(|version| drop(deploy(node, "--prune", "s", &stack(version, "")).ok()));
+    for expected in ["2", "1"] {
+        skep(node, "stack rollback s").ok();
+        assert_eq!(skep(node, "service exec s_web printenv V").ok(), expected);
+    }
+    deploy(node, "--prune", "s", &stack(4, "'data:/data'")).ok();
+    skep(node, "stack rollback s").fails_saying(1, &["service s_web now writes to s_data"]);
+    skep(node, "service rollback s_web").fails_saying(1, &["service s_web now writes to s_data"]);
+
+    let file = node.home.join("key");
+    fs::write(&file, "new").unwrap();
+    skep(node, &format!("secret update s_key {}", file.display())).ok();
+    skep(node, "service rollback s_web").fails_saying(1, &["skep secret rollback"]);
+    assert_eq!(skep(node, "service exec s_web cat /run/secrets/key").ok(), "new");
+}
+
+#[test]
+fn deploy_leaves_the_secret_of_another_stack_alone() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let stack = |value: &str| {
+        format!("services: {{web: {}}}\nsecrets: {{key: {{name: key, content: {value}}}}}", sleeper("secrets: [key]"))
+    };
+    deploy(node, "--prune", "shop", &stack("live")).ok();
+    deploy(node, "--prune", "preview", &stack("test"))
+        .fails_saying(1, &["secret key", "does not belong to stack preview"]);
+    deploy(node, "--prune", "preview", &stack("live")).ok();
+    skep(node, "stack rm preview").ok();
+    assert_eq!(skep(node, "service exec shop_web cat /run/secrets/key").ok(), "live");
+}
+
+#[test]
+fn unset_variable_is_refused_only_where_it_would_change_what_runs() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let deploy_with = |keys: &str, variables: &[(&str, &str)]| -> Finished {
+        let file = node.home.join("stack.yaml");
+        fs::write(&file, format!("services: {{web: {}}}\nvolumes: {{data: {{}}}}", sleeper(keys))).unwrap();
+        finish(node.command(&["stack", "deploy", "-d", "s", "-c"]).arg(file).envs(variables.iter().copied()))
+    };
+    let keys = "environment: ['URL=db://app:${PASSWORD}@db', 'ARGS=${EXTRA}'], volumes: ['data${SUFFIX}:/data']";
+    deploy_with(keys, &[("PASSWORD", "swordfish")]).ok();
+    deploy_with(keys, &[("PASSWORD", "other")]).ok();
+    deploy_with(keys, &[]).fails_saying(1, &["stack.yaml:1", "variable PASSWORD is not set", "${PASSWORD:-}"]);
+    deploy_with(&keys.replace("${PASSWORD}", "${PASSWORD:-}"), &[]).ok();
+    deploy_with("volumes: ['/srv/${SITE}/pg:/db']", &[]).fails_saying(1, &["variable SITE is not set", "a mount"]);
+}
