@@ -170,7 +170,8 @@ pub(crate) struct Update {
     #[arg(long, value_name = "duration", value_parser = skep_common::duration::parse_positive_nanoseconds)]
     pub timeout: Option<i64>,
     /// With --availability drain, wait until the node's tasks run elsewhere (default true)
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "bool", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          action = clap::ArgAction::Set)]
     pub wait: Option<bool>,
     /// The node
     #[arg(value_name = "NODE")]

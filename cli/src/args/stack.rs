@@ -102,8 +102,8 @@ pub(crate) struct Deploy {
     #[arg(long, value_name = "file")]
     pub apply: Option<PathBuf>,
     /// Undo the release if it fails
-    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "bool", default_value = "true", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", action = clap::ArgAction::Set)]
     pub atomic: bool,
     /// Build the images of services with a "build" section, and deploy them without a registry
     #[arg(long, conflicts_with_all = ["apply", "plan"])]
@@ -112,12 +112,12 @@ pub(crate) struct Deploy {
     #[arg(long, value_name = "string")]
     pub check_index: Option<String>,
     /// Exit immediately instead of waiting for the stack services to converge
-    #[arg(short, long, default_value = "false", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          action = clap::ArgAction::Set)]
+    #[arg(short, long, value_name = "bool", default_value = "false", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", action = clap::ArgAction::Set)]
     pub detach: bool,
     /// Exit with 1 if an update is rolled back by its failure action
-    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "bool", default_value = "true", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", action = clap::ArgAction::Set)]
     pub fail_on_rollback: bool,
     /// Output format for --plan ("pretty", "json")
     #[arg(long, value_name = "string", default_value = "pretty", value_parser = ["pretty", "json"])]
@@ -277,7 +277,7 @@ pub(crate) struct Services {
 #[command(override_usage = "[OPTIONS] STACK [STACK...]")]
 pub(crate) struct Remove {
     /// Do not wait for stack removal
-    #[arg(short, long, default_value = "false", num_args = 0..=1, require_equals = true,
+    #[arg(short, long, value_name = "bool", default_value = "false", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", action = clap::ArgAction::Set)]
     pub detach: bool,
     /// Do not ask before removing volumes

@@ -69,8 +69,8 @@ pub(crate) struct Update {
     #[arg(long)]
     pub dry_run: bool,
     /// Exit with 1 if the update is rolled back
-    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "bool", default_value = "true", num_args = 0..=1, require_equals = true,
+          default_missing_value = "true", action = clap::ArgAction::Set)]
     pub fail_on_rollback: bool,
     /// Add or update an environment variable
     #[arg(long, value_name = "list", value_parser = env::parse_env_variable)]

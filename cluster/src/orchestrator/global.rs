@@ -4,13 +4,23 @@ use std::collections::BTreeSet;
 
 use super::slots::Slot;
 use super::{Context, Plan, replicated, restart, shutdown_task_action};
-use crate::model::{Node, Service, TaskSlot, TaskState, constraints};
+use crate::model::{Node, Service, Task, TaskSlot, TaskState, constraints};
 use crate::store::View;
 
 /// Keeps the task on each eligible node and adds slots for nodes that need one.
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {
     let rules = constraints::parse_stored_constraints(&service.spec.task.placement.constraints);
     let meets_constraints = |node: &Node| rules.iter().all(|rule| rule.matches(node));
+    // A release that leaves the service no node will be undone, so its tasks keep serving until then.
+    if context.view.is_in_atomic_release(service) && !context.view.nodes().values().any(|node| meets_constraints(node))
+    {
+        let is_evicted = |task: &&Task| restart::eviction_reason(context, task).is_some();
+        let evicted_tasks = slots.iter().flat_map(Slot::active_tasks).filter(is_evicted);
+        return Plan {
+            stop: evicted_tasks.map(|task| vec![shutdown_task_action(task, context.now_ns)]).collect(),
+            ..Plan::default()
+        };
+    }
     let mut slot_plan = Plan::default();
     let mut filled_slots = BTreeSet::new();
     for slot in slots {

@@ -135,7 +135,11 @@ pub(super) fn reconcile_slot(
         return restart_lost_tasks(context, service, slot, newest_task, ids, decision);
     }
     if !older_tasks.is_empty() && newest_task.state() == TaskState::Running {
-        return shutdown_all(older_tasks);
+        let Some(end_ns) = succession::probation_end_ns(context, service, slot) else {
+            return shutdown_all(older_tasks);
+        };
+        decision.schedule_wakeup(end_ns);
+        return Vec::new();
     }
     if older_tasks.iter().any(|task| needs_old_spec_replacement(context, service, task, newest_task)) {
         return shutdown_all(&[newest_task]);

@@ -63,6 +63,21 @@ pub(super) fn advance(
     Some(older_tasks.iter().map(|task| shutdown_task_action(task, context.now_ns)).chain([update(successor)]).collect())
 }
 
+/// Until when the old task of a slot runs beside its running `successor`, if that is still to come.
+///
+/// Without a health check, a task that has started may still crash. So where skep has chosen the order, no old task stops before one task of the
+/// new version has outlasted the monitor period.
+pub(super) fn probation_end_ns(context: &Context<'_>, service: &Service, slot: &Slot<'_>) -> Option<i64> {
+    let Phase::Active { config, rollback: false } = service.phase() else { return None };
+    let is_new = |task: &Task| task.is_running_as_desired() && !context.view.is_task_outdated(service, task);
+    let successor =
+        slot.current_task().filter(|task| config.has_no_order && is_new(task) && !task.has_health_check())?;
+    slot.active_tasks().find(|task| task.id != successor.id && task.is_running_as_desired() && !is_new(task))?;
+    let new_tasks = context.view.tasks_of_service(&service.id).filter(|task| is_new(task));
+    let first_start_ns = new_tasks.map(|task| task.status.running_at_ns).min()?;
+    Some(first_start_ns.saturating_add(service.monitor_period_ns(false))).filter(|end_ns| *end_ns > context.now_ns)
+}
+
 /// Gives the previous version back to a slot in which a paused update has failed. The service keeps its spec.
 pub(super) fn restore_previous_version(
     context: &Context<'_>,
@@ -95,8 +110,11 @@ fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<
     let Some(config) = phase.config().filter(|_| slot.has_running_task()) else { return false };
     let desired_ports: Vec<_> = service.spec.endpoint.host_ports().collect();
     let has_port_conflict = |task: &Task| task.host_ports().any(|port| desired_ports.contains(&port));
+    // A rollback with no order of its own respects an update's stop-first.
+    let is_free = config.has_no_order
+        && service.spec.update.is_none_or(|it| it.has_no_order || it.order == UpdateOrder::StartFirst);
     let is_chosen = config.order == UpdateOrder::StartFirst
-        || config.has_no_order && is_stateless_server(service, slot) && has_room_for_both(context, service, slot);
+        || is_free && is_stateless_server(service, slot) && has_room_for_both(context, service, slot);
     is_chosen
         && !service.spec.task.single
         && !slot.active_tasks().any(has_port_conflict)
@@ -104,11 +122,12 @@ fn uses_start_first_order(context: &Context<'_>, service: &Service, slot: &Slot<
         && !is_blocked_by_max_replicas(context, service, slot)
 }
 
-/// Whether the slot gets its requests from skep's proxy or the routing mesh, and writes to no mount.
+/// Whether the slot gets its requests from skep's proxy or the routing mesh, and uses no device and no writable mount.
 fn is_stateless_server(service: &Service, slot: &Slot<'_>) -> bool {
     let has_no_volume = |task: &Task| task.mounted_data().is_some_and(|it| it.written.is_empty() && !it.has_unwritten);
     (!service.route_ports().is_empty() || service.spec.endpoint.ports.iter().any(PortConfig::is_ingress))
         && !service.spec.task.writes_shared_mounts()
+        && service.spec.task.container.devices.is_empty()
         && slot.active_tasks().filter(|task| task.is_running_as_desired()).all(has_no_volume)
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::duration::{self, SECOND_NS};
 
 use super::slots::Slot;
-use super::{Context, drain};
+use super::{Context, drain, succession};
 use crate::model::{
     MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, SlotState, Task, TaskSlot, TaskState,
     UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement,
@@ -180,7 +180,8 @@ impl<'a> SlotProgress<'a> {
             (None, Some(task)) if task.state() == TaskState::Running => {
                 let running_since_ns = task.status.running_at_ns;
                 (
-                    Some(running_since_ns.saturating_add(config.delay_ns)),
+                    Some(running_since_ns.saturating_add(config.delay_ns))
+                        .max(succession::probation_end_ns(context, service, slot)),
                     Some(running_since_ns.saturating_add(watch_period_ns)),
                 )
             }

@@ -45,8 +45,8 @@ pub(crate) struct Monitor {
     pub(super) is_suspended: bool,
     had_pending_removals: bool,
     stalls: BTreeMap<String, StallTimer>,
-    /// By a service's index in the release, when it was last seen starting, in nanoseconds since the epoch.
-    pub(super) starting_at_ns: BTreeMap<usize, i64>,
+    /// By a service's index in the release, from when its clients can rely on it, in nanoseconds since the epoch.
+    pub(super) ready_at_ns: BTreeMap<usize, i64>,
     /// The route probes by service and spec version; `None` in the simulator, whose tasks have no sockets.
     probes: Option<BTreeMap<ProbeKey, Probe>>,
     wake_at_ns: Option<i64>,

@@ -281,7 +281,10 @@ impl Pass<'_> {
                 self.set_stage(service_index, ReleaseStage::Reverted, String::new())
             }
             _ => {
-                self.track_progress(service_index, check, self.options.progress_timeout_ns.max(PROGRESS_TIMEOUT_MIN_NS))
+                // A version that was crashing before the release is not worth a long wait.
+                let is_crashing = check.detail.as_ref().is_some_and(|it| it.kind() == ReleaseFailureKind::TasksFailed);
+                let limit_ns = if is_crashing { 0 } else { self.options.progress_timeout_ns };
+                self.track_progress(service_index, check, limit_ns.max(PROGRESS_TIMEOUT_MIN_NS));
             }
         }
     }

@@ -20,6 +20,9 @@ use crate::store::{AdmissionState, View};
 /// How long a task is watched after a change in place, and how long its node may take to confirm the change without a stall.
 const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
 
+const REPEATED_EXITS: &str =
+    "its task exits with 0 at once, and is restarted. If it is meant to keep running, give it a health check";
+
 /// Whether a service has converged, is progressing, is stalled or has failed at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct Verdict {
@@ -145,6 +148,9 @@ impl<'a> Judge<'a> {
 
     fn judge_service(&mut self, applied_version: u64) -> Finding<'a> {
         let service = self.service;
+        if self.view.current_admission(service).is_some_and(|record| record.is_data_restored) {
+            return Finding::failed(ReleaseFailureKind::JobFailed, "its data was restored since it ran", None);
+        }
         if service.spec.schedule.is_some() || self.view.is_job_run_skipped(service) {
             return Finding::converged();
         }
@@ -205,7 +211,11 @@ impl<'a> Judge<'a> {
         }
         match self.tasks.final_failure() {
             Some((cause, task)) => Finding::failed(ReleaseFailureKind::TasksFailed, cause, task),
-            None => Finding { task: self.task_that_ended_update(), ..Finding::converged() },
+            None => {
+                let is_repeated = |task: &&Task| task.has_done_its_work() && task.has_failed();
+                let cause = if newest_tasks.values().any(is_repeated) { REPEATED_EXITS } else { "" };
+                Finding::new(ServiceOutcome::Converged, cause, self.task_that_ended_update())
+            }
         }
     }
 
@@ -364,7 +374,13 @@ impl<'a> Judge<'a> {
             let is_late = self.has_elapsed(since_ns, IN_PLACE_REPORT_NS);
             return Finding::new(if is_late { ServiceOutcome::Stalled } else { ServiceOutcome::Working }, cause, None);
         }
-        let failed_tasks = Vec::from_iter(task.attempts(self.slot_tasks(task)).filter(|it| exited_by_itself(it)));
+        let mut failed_tasks = Vec::from_iter(task.attempts(self.slot_tasks(task)).filter(|it| exited_by_itself(it)));
+        if failed_tasks.last().is_some_and(|last_run| last_run.has_done_its_work()) {
+            // Its next run is under way.
+            self.has_elapsed(self.now_ns, SECOND_NS);
+            return Finding::new(ServiceOutcome::Working, describe_activity(task), Some(task));
+        }
+        failed_tasks.retain(|it| !it.has_done_its_work());
         let reason = failed_tasks.last().map_or("see `skep service events`", |last_failure| last_failure.end_reason());
         if self.restarts_endlessly(task, failed_tasks.len()) {
             let cause = format!("its tasks keep failing: {reason}");

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::model::{
     Attachment, IpamConfig, Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode,
-    RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder,
-    UpdateState,
+    RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {

@@ -149,6 +149,32 @@ impl View {
         self.current_admission(service).is_some_and(|record| record.is_run_skipped)
     }
 
+    /// The one-time jobs that have started, and that mount one of these volumes or depend on a service that does.
+    pub(crate) fn jobs_depending_on(&self, volumes: &[String]) -> Vec<&Service> {
+        let mounts_volume =
+            |service: &Service| volumes.iter().any(|name| service.mounts_volume(&service.spec.task, 1, name, None));
+        let is_dependent = |job: &&Service| {
+            let dependencies = job.spec.after.iter().filter_map(|it| self.existing_service(&it.service));
+            dependencies.chain([*job]).any(mounts_volume)
+        };
+        let jobs = self
+            .services()
+            .values()
+            .map(AsRef::as_ref)
+            .filter(|it: &&Service| it.is_one_time_job() && !it.pending_delete);
+        jobs.filter(|job| self.admission(job) == AdmissionState::Admitted).filter(is_dependent).collect()
+    }
+
+    /// Marks the jobs that depend on these restored volumes as not run. A manager of the previous release could not read the mark.
+    pub(crate) fn mark_jobs_as_not_run(&self, volumes: &[String]) -> Vec<StoreAction> {
+        let mark = |job: &Service| {
+            let record = self.current_admission(job).copied().unwrap_or_default();
+            self.put_admission(job, Admission { is_data_restored: true, ..record })
+        };
+        let jobs = self.jobs_depending_on(volumes).into_iter();
+        jobs.filter(|_| super::schema_level(self) == crate::version::LEVEL).map(mark).collect()
+    }
+
     fn put_admission(&self, service: &Service, admission_flags: Admission) -> StoreAction {
         let admission_record =
             Admission { spec_version: service.spec_version, job_iteration: service.job_iteration(), ..admission_flags };

@@ -104,6 +104,9 @@ fn next_phase<'a>(
         VolumePhase::Finalizing => {
             let mut actions = tasks::switch_to_destination(view, operation, view.node(&operation.destination)?);
             let is_volume_move = operation.purpose() == Move;
+            if !is_volume_move {
+                actions.extend(view.mark_jobs_as_not_run(&operation.volumes));
+            }
             let phase = if is_volume_move { VolumePhase::Verifying } else { VolumePhase::Complete };
             actions
                 .push(update(VolumeOperation { has_switched: is_volume_move, ..in_phase(operation, phase, now_ns) }));

@@ -258,6 +258,11 @@ pub(crate) fn plan_restore(
         replica.hand_over_slots(&mut operation, &mut snapshot_selection.notes, now_ns)?;
     }
     check_operation(view, &operation)?;
+    for job in view.jobs_depending_on(&operation.volumes) {
+        snapshot_selection
+            .notes
+            .push(format!("job {} then counts as not run, so the next deploy runs it again", job.name()));
+    }
     snapshot_selection.notes.iter().for_each(|note| operation.add_note(note));
     let mounting_slots = operation.nodes().flat_map(|node| view.volume_users(&operation.volumes, node));
     let response = StartRestoreResponse {

@@ -204,7 +204,7 @@ fn compose_service_keeps_the_volume_of_its_image_until_down_removes_volumes() {
 }
 
 #[test]
-fn task_waits_if_its_new_image_has_its_volume_at_another_path() {
+fn task_keeps_running_if_its_new_image_has_its_volume_at_another_path() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     swarm::init(node);
@@ -219,18 +219,15 @@ fn task_waits_if_its_new_image_has_its_volume_at_another_path() {
     run("-d", "'db:17'", "'data:/db/dat'").fails_saying(1, &["has its files in shop_data"]);
     skep(node, "service update --mount-rm /db/data shop_db").fails_saying(1, &["has its files in shop_data"]);
     let reason = "the new image has its VOLUME at /db,";
-    run("--atomic", "'db:18'", "'data:/db/data'").fails_saying(1, &[reason]);
-    assert_eq!(run_in(&lab, "shop_db", "cat /db/data/file").1, "orders");
-    run("-d", "'db:18'", "'data:/db/data'").ok();
-    let format = "service ps --no-trunc --filter desired-state=running --format {{.Error}} shop_db";
-    wait_output(node, format, reason);
-    run("-d", "'db:18'", "'data:/db'").ok();
+    let container = swarm::container_of(node, "shop_db");
+    run("--prune", "'db:18'", "'data:/db/data'").fails_saying(1, &[reason]);
+    assert_eq!(swarm::container_of(node, "shop_db"), container);
+    run("--prune", "'db:18'", "'data:/db'").ok();
     assert_eq!(run_in(&lab, "shop_db", "cat /db/file").1, "orders");
 
     skep(node, &format!("service create --name bare {QUICK} db:17 sleep 1000")).ok();
     run_in(&lab, "bare", "echo orders >/db/data/file");
-    skep(node, "service update --no-resolve-image --image db:18 bare").fails(1);
-    wait_output(node, &format.replace("shop_db", "bare"), reason);
+    skep(node, "service update --no-resolve-image --image db:18 bare").fails_saying(1, &[reason]);
     skep(node, "service rollback bare").ok();
     assert_eq!(run_in(&lab, "bare", "cat /db/data/file").1, "orders");
 }

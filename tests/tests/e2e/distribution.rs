@@ -75,7 +75,9 @@ fn make(node: &Node, name: &str) {
 fn wait_for_message(node: &Node, image: &str, expected: &str) -> String {
     wait_until(Duration::from_secs(20), &format!("{expected:?} to be said of {image}"), || {
         let created = create(node, "try", &["--replicas", "0"], image);
-        node.skep(&["service", "rm", "try"]).ok();
+        if created.code == 0 {
+            node.skep(&["service", "rm", "try"]).ok();
+        }
         if created.code == 0 && created.stderr.contains(expected) {
             Ok(created.stderr)
         } else {

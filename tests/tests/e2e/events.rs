@@ -145,7 +145,7 @@ fn events_swarm_flag_streams_object_task_and_container_events() {
     let received = events.until("service converge");
     assert!(received.last().unwrap().contains("(name=web, seconds="), "{received:#?}");
     assert_eq!(received.iter().filter(|line| line.contains(" container start ")).count(), 2, "{received:#?}");
-    one.skep(&["service", "create", "-d", "--name", "lost", "busybox:nothing"]).ok();
+    one.skep(&["service", "create", "-d", "--no-resolve-image", "--name", "lost", "busybox:nothing"]).ok();
     let received = events.until("task rejected");
     assert!(received.last().unwrap().contains("error="), "{received:#?}");
     events.stop();

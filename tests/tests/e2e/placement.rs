@@ -224,7 +224,8 @@ fn tasks_wait_for_dependency_and_stay_on_their_volume_node() {
 
     create(one, &["--name", "files", "--mount", "source=files,target=/files", "--volume-affinity"]).ok();
     let home = wait_running(one, "files", 1).remove(0).node;
-    one.skep(&["node", "update", "--availability", "drain", &home]).ok();
+    one.skep(&["service", "exec", "files", "touch", "/files/one"]).ok();
+    one.skep(&["node", "update", "--availability", "drain", "--stop-tasks", &home]).ok();
     wait_reason(one, "files", &format!("its volumes are on {home}: no suitable node"));
     one.skep(&["node", "update", "--availability", "active", &home]).ok();
     assert_eq!(wait_running(one, "files", 1)[0].node, home);

@@ -5,10 +5,11 @@ use std::fs;
 use skep_tests::api::{Api, finish};
 use skep_tests::program::Followed;
 use skep_tests::rogue::Fault;
-use skep_tests::{Finished, Lab, swarm};
+use skep_tests::{Finished, Lab, Node, swarm};
 
+use crate::volume_backups::Repository;
 use crate::volume_inventory::deploy;
-use crate::volume_moves::{skep, wait_output};
+use crate::volume_moves::{assert_warns, skep, wait_output};
 
 const QUICK: &str = "stop_signal: SIGKILL, deploy: {update_config: {monitor: 500ms}, restart_policy: {delay: 100ms}}";
 
@@ -22,6 +23,10 @@ fn site(image: &str, version: u8) -> String {
     format!(
         "services: {{web: {{image: {image}, ports: ['8080:80'], environment: [V={version}], deploy: {{update_config: {{monitor: 1s}}}}}}}}"
     )
+}
+
+fn served_version(manager: &Node) -> String {
+    manager.skep(&["service", "exec", "s_web", "sh", "-c", "echo $V"]).ok()
 }
 
 fn sleeper(keys: &str) -> String {
@@ -42,7 +47,7 @@ fn site_answers_every_request_through_a_good_deploy_a_missing_tag_and_a_crash() 
         deploy(manager, "--prune", "s", &site("busybox, command: 'false'", 4))
             .fails_saying(1, &["release 3 failed", "was undone"]);
     });
-    assert_eq!(skep(manager, "service exec s_web printenv V").ok(), "2");
+    assert_eq!(served_version(manager), "2");
     skep(manager, "stack rm s").ok();
     assert_eq!(lab.nodes.iter().map(|node| skep(node, "ps -q").ok()).collect::<String>(), "");
 }
@@ -85,11 +90,11 @@ fn paused_update_runs_the_previous_version_also_after_a_late_crash_loop() {
     )
     .ok();
     node.skep(&["service", "update", "--env-add", "V=2", "--args", "false", "app"]).fails_saying(1, &["update paused"]);
-    wait_output(node, "service exec app printenv V", "1");
+    wait_output(node, "service exec app env", "V=1");
     node.skep(&["service", "update", "-d", "--env-add", "V=3", "--args", "sh -c 'sleep 2; false'", "app"]).ok();
-    wait_output(node, "service exec app printenv V", "3");
+    wait_output(node, "service exec app env", "V=3");
     wait_output(node, "service inspect -f {{.UpdateStatus.State}} app", "paused");
-    wait_output(node, "service exec app printenv V", "1");
+    wait_output(node, "service exec app env", "V=1");
 }
 
 #[test]
@@ -111,7 +116,7 @@ fn hotfix_succeeds_beside_a_broken_service_and_one_that_ends() {
             "{hotfix}"
         );
     }
-    assert_eq!(skep(lab.node(1), "service exec s_web printenv V").ok(), "2");
+    assert_eq!(served_version(lab.node(1)), "2");
 }
 
 #[test]
@@ -147,7 +152,7 @@ fn rollback_keeps_volumes_and_secrets_and_skips_a_release_that_was_rolled_back()
     (1..=3).for_each(|version| drop(deploy(node, "--prune", "s", &stack(version, "")).ok()));
     for expected in ["2", "1"] {
         skep(node, "stack rollback s").ok();
-        assert_eq!(skep(node, "service exec s_web printenv V").ok(), expected);
+        assert_eq!(served_version(node), expected);
     }
     deploy(node, "--prune", "s", &stack(4, "'data:/data'")).ok();
     skep(node, "stack rollback s").fails_saying(1, &["service s_web now writes to s_data"]);
@@ -189,5 +194,53 @@ fn unset_variable_is_refused_only_where_it_would_change_what_runs() {
     deploy_with(keys, &[("PASSWORD", "other")]).ok();
     deploy_with(keys, &[]).fails_saying(1, &["stack.yaml:1", "variable PASSWORD is not set", "${PASSWORD:-}"]);
     deploy_with(&keys.replace("${PASSWORD}", "${PASSWORD:-}"), &[]).ok();
+    deploy_with("environment: [TOKEN]", &[("TOKEN", "1")]).ok();
+    deploy_with("environment: [TOKEN]", &[]).fails_saying(1, &["variable TOKEN is not set"]);
     deploy_with("volumes: ['/srv/${SITE}/pg:/db']", &[]).fails_saying(1, &["variable SITE is not set", "a mount"]);
+}
+
+#[test]
+fn deploy_after_a_restore_runs_the_migration_again() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    let _repository = Repository::directory(&lab).registered(node);
+    let stack = |schema: u8| {
+        format!(
+            "services: {{db: {}, migrate: {{image: busybox, command: [sh, -c, 'echo {schema} >/db/schema'], volumes: ['data:/db'], \
+             depends_on: [db], deploy: {{mode: replicated-job}}}}}}\nvolumes: {{data: {{}}}}",
+            sleeper("volumes: ['data:/db']")
+        )
+    };
+    let schema = || skep(node, "service exec s_db cat /db/schema").ok();
+    deploy(node, "--prune", "s", &stack(1)).ok();
+    skep(node, "volume backup s_data --target offsite").ok();
+    deploy(node, "--prune", "s", &stack(2)).ok();
+    assert_warns(&skep(node, "volume restore s_data --target offsite"), &["job s_migrate then counts as not run"]);
+    assert_eq!(schema(), "1");
+    deploy(node, "--prune", "s", &stack(2)).ok();
+    assert_eq!(schema(), "2");
+    assert!(
+        skep(node, &format!("stack plan -c {}/stack.yaml s", node.home.display())).ok().contains("Nothing changes")
+    );
+}
+
+#[test]
+fn old_task_keeps_running_beside_a_version_that_crashes_after_its_start() {
+    let lab = new_swarm(1);
+    let node = lab.node(1);
+    skep(node, "service create --name web --update-monitor 500ms -p 8080:80 nginx").ok();
+    let container = swarm::container_of(node, "web");
+    let update = [
+        "service",
+        "update",
+        "--update-monitor",
+        "1m",
+        "--image",
+        "busybox",
+        "--args",
+        "sh -c 'sleep 1; false'",
+        "web",
+    ];
+    node.skep(&update).fails_saying(1, &["update paused"]);
+    assert_eq!(swarm::container_of(node, "web"), container);
 }

@@ -220,7 +220,7 @@ fn service_inspect_returns_the_spec_as_submitted() {
     ];
     let mut runner = TestRunner::new(Config { cases: 16, failure_persistence: None, ..Config::default() });
     let outcome = runner.run(&subsequence(parts.clone(), 0..=parts.len()), |chosen| {
-        let task = json!({"ContainerSpec": {"Image": "busybox:1", "Isolation": "default"}, "ForceUpdate": 0, "Runtime": "container"});
+        let task = json!({"ContainerSpec": {"Image": "busybox:latest", "Isolation": "default"}, "ForceUpdate": 0, "Runtime": "container"});
         let mut spec = json!({"Name": "s", "Labels": {}, "TaskTemplate": task, "Mode": {"Replicated": {"Replicas": 0}}});
         for (parent, key, value) in chosen {
             spec.pointer_mut(parent).unwrap()[key] = value;

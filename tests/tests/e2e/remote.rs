@@ -115,7 +115,8 @@ fn credentials_are_read_only_on_request(it: &Fixture) {
     let helper = r#"cat >queried; echo '{"Username": "u", "Secret": "p"}'"#;
     program::script(&home.join("docker-credential-test"), helper).unwrap();
     let create = "DOCKER_CONFIG=$HOME PATH=$PATH:$HOME $skep service create -d";
-    it.sh(&format!("{create} --replicas 0 {address}/library/busybox; test ! -e queried")).ok();
+    it.sh(&format!("{create} --replicas 0 {address}/library/busybox")).fails_saying(1, &["skep login"]);
+    assert!(!home.join("queried").exists());
     it.sh(&format!("{create} --with-registry-auth --name private {address}/library/busybox sleep 100000")).ok();
     assert_eq!(fs::read_to_string(home.join("queried")).unwrap(), address.to_string());
     swarm::wait_running(it.lab.node(1), "private", 1);

@@ -98,7 +98,7 @@ fn the_docker_cli_keeps_routes_and_proxy_settings() {
     node.skep(&["stack", "deploy", "-d", "-c", &file, "app"]).ok();
 
     let mut api = Api::serve(node, "cli").unwrap();
-    let deploy = format!("stack deploy -d --resolve-image never -c {} app", write_file(&lab, "plain.yaml", text));
+    let deploy = format!("stack deploy --resolve-image never -c {} app", write_file(&lab, "plain.yaml", text));
     for client in Api::clients() {
         api.client = client;
         for line in ["service update -d --env-add A=b app_web", "service scale -d app_web=0", &deploy] {

@@ -202,17 +202,15 @@ fn stack_deploy_of_unchanged_file_retries_paused_update() {
 }
 
 #[test]
-fn stack_too_large_for_release_history_is_still_deployed() {
+fn stack_whose_configs_exceed_one_request_is_a_release_too() {
     let lab = new_swarm(1);
     fs::write(lab.directory().join("large"), "x".repeat(500_000)).unwrap();
     let list = |suffix: &str| Vec::from_iter((0..16).map(|index| format!("c{index}{suffix}"))).join(", ");
     let (names, configs) = (list(""), list(": {file: large}"));
     let file = format!("services: {{web: {{image: busybox, scale: 0, configs: [{names}]}}}}\nconfigs: {{{configs}}}");
-    with_file(&lab, "deploy --atomic", &file).fails_saying(1, &["--atomic is not possible", "7 MiB"]);
-    assert_eq!(run(lab.node(1), "config ls -q").ok(), "");
-    let deployed = with_file(&lab, "deploy --detach=false", &file);
-    assert_has(&deployed.stderr, &["not in the stack's history"]);
-    assert_has(&deployed.ok(), &["Creating config s_c15", "Creating service s_web"]);
+    assert_has(&with_file(&lab, "deploy", &file).ok(), &["Creating config s_c15", "Release 1 succeeded."]);
+    fs::write(lab.directory().join("large"), "y".repeat(500_000)).unwrap();
+    assert_has(&with_file(&lab, "deploy", &file).ok(), &["Updating config s_c15", "Release 2 succeeded."]);
 }
 
 #[test]

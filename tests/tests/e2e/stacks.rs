@@ -442,7 +442,7 @@ fn unchanged_and_changed(shop: &Project<'_>, files: &[&str], deploy: &impl Fn(&[
     shop.file("swarm.yaml", &format!("{SHOP}  store: {{environment: {{COLOUR: red}}}}\n"));
     let stale_deploy = [&["stack", "deploy", "-d", "--check-index", &index], files, &["shop"]].concat();
     shop.run(&stale_deploy).fails_saying(1, &["no longer holds"]);
-    assert_eq!(deploy(&[]), "Updating service shop_store");
+    assert_eq!(deploy(&["-d"]), "Updating service shop_store");
 }
 
 fn blog(lab: &Lab) {
@@ -629,7 +629,7 @@ fn stack_deploy_converges_to_its_file_from_any_previous_state() {
         stack.run(&["stack", "deploy", "-d", "--prune", "-c", "alone.yaml", "other"]).ok();
         swarm::wait_running(stack.node, &format!("other_{name}"), 1);
     }
-    stack.run(&["stack", "rm", "other"]).ok();
+    stack.run(&["stack", "rm", "-d", "other"]).ok();
     stack.run(&["stack", "deploy", "-d", "-c", "alone.yaml", "other"]).ok();
 
     // The deploy does not wait for a task that has completed.
@@ -645,7 +645,9 @@ fn stack_deploy_converges_to_its_file_from_any_previous_state() {
     let job = "services:\n  job: {image: busybox, command: 'false', restart: 'no', deploy: {mode: replicated-job}}\n";
     stack.file("compose.yaml", job);
     for _ in 0..2 {
-        deploy().fails_saying(1, &["the job failed"]);
+        stack
+            .run(&["stack", "deploy", "--atomic=false", "-c", "compose.yaml", "app"])
+            .fails_saying(1, &["the job failed"]);
     }
     stack.file("compose.yaml", &job.replace("{mode:", "{labels: {a: b}, mode:"));
     let planned = stack.run(&["stack", "plan", "-c", "compose.yaml", "app"]);
@@ -780,7 +782,7 @@ fn stack_ps_lists_tasks_of_removed_stack_until_they_exit() {
     stack.run(&["stack", "deploy", "-d", "-c", "compose.yaml", "app"]).ok();
     swarm::wait_running(stack.node, "app_db", 1);
     let container = stack.run(&["ps", "-q"]).ok();
-    stack.run(&["stack", "rm", "app"]).ok();
+    stack.run(&["stack", "rm", "-d", "app"]).ok();
     assert_eq!(stack.run(&["stack", "ps", "--format", "{{.Name}}", "app"]).ok(), "app_db.1");
     stack.run(&["stack", "ps", "other"]).fails_saying(1, &["nothing found in stack: other"]);
     stack.run(&["kill", &container]).ok();

@@ -254,11 +254,11 @@ fn with_services(services: &[&str]) -> Lab {
 }
 
 #[test]
-fn service_update_does_not_wait_for_skipped_task_on_paused_node() {
+fn service_update_fails_without_waiting_for_a_task_on_a_paused_node() {
     let lab = with_services(&["db --replicas 2 --label skep.data=separate --mount src=data,dst=/data nginx"]);
     let one = lab.node(1);
     one.skep(&["node", "update", "--availability", "pause", "node2"]).ok();
-    one.skep(&["service", "update", "--force", "db"]).ok();
+    one.skep(&["service", "update", "--force", "db"]).fails_saying(1, &["keeps its old version, because node2"]);
     one.skep(&["node", "update", "--availability", "pause", "node1"]).ok();
     one.skep(&["service", "update", "--force", "db"]).fails_saying(1, &["takes tasks again"]);
 }

@@ -53,7 +53,7 @@ impl Plan {
         self.changed.entry(service.id.clone()).or_insert_with(|| service.spec.clone()).task_template.force_update =
             force_update;
         self.unchanged.retain(|other| other != name);
-        self.warnings.push(format!("{name} is deployed again, because it has failed: {cause}"));
+        self.warnings.push(format!("{name} is deployed again: {cause}"));
         let request = StepRequest::Service(spec, Some(service));
         self.steps.push(new_step(Kind::Service, name.to_owned(), Action::Update, request));
     }

@@ -120,7 +120,10 @@ impl Swarm {
             let is_running = |latest: &&Release| {
                 plan.is_empty() || latest.content_digest == release.content_digest && plan.only_scales()
             };
-            let Some(latest_release) = release_history.last().filter(has_succeeded).filter(is_running) else {
+            // A release that has changed nothing has only found the running one broken.
+            let has_changed = |it: &&Release| it.services.iter().any(|service| service.action() != ReleaseAction::Keep);
+            let latest_release = release_history.iter().rfind(|it| has_succeeded(it) || has_changed(it));
+            let Some(latest_release) = latest_release.filter(has_succeeded).filter(is_running) else {
                 return Ok(plan);
             };
             let is_rotated = |old: &ReleaseBlob| latest_release.blobs.iter().any(|new| new.id == old.id && new != old);

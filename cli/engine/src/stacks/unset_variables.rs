@@ -13,7 +13,7 @@ use crate::error::Result;
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the variable and its line.
 pub(super) fn check(project: &Project, desired: &DesiredStack, state: &State) -> Result<()> {
-    for key in project.services.keys() {
+    for (key, service) in &project.services {
         let blanks = |keys: &[&'static str]| project.blanks_under(key, keys);
         let names_declared_volume =
             |blank: &&Blank| blank.text.split(':').next().is_some_and(|it| project.volumes.contains_key(it));
@@ -22,6 +22,22 @@ pub(super) fn check(project: &Project, desired: &DesiredStack, state: &State) ->
             let new_spec = desired.services.iter().find(|spec| spec.name.as_ref() == Some(&name));
             new_spec.zip(state.services.get(&name)).is_some_and(|(new, old)| shortens_value(blank, &old.spec, new))
         };
+        // `environment: [NAME]` passes a variable on.
+        let running_values = state.services.get(&name).map(|it| values_of(&it.spec)).unwrap_or_default();
+        let has_value = |variable: &str| {
+            running_values
+                .iter()
+                .filter_map(|it| it.split_once('='))
+                .any(|(name, value)| name == variable && !value.is_empty())
+        };
+        if let Some((variable, _)) =
+            service.environment.iter().find(|(variable, value)| value.is_none() && has_value(variable))
+        {
+            let message = format!(
+                "the variable {variable} is not set, so the service would lose its value. Set it, or remove it from the file"
+            );
+            return Err(invalid_project_error(project.key_error(&["services", key, "environment"], message)));
+        }
         let mut settings =
             ["environment", "command", "entrypoint", "labels", "deploy"].into_iter().flat_map(|it| blanks(&[it]));
         let found = [

@@ -294,6 +294,11 @@ fn describe_aftermath(release: &Release) -> String {
             format!("A later release has superseded it: see `skep stack history {stack}`.")
         }
         (_, 0) => format!("The stack has no earlier good release, so its services stay: see `skep stack ps {stack}`."),
+        _ if release.services.iter().all(|service| service.action() == ReleaseAction::Keep) => {
+            format!(
+                "Nothing was changed. `skep stack rollback {stack}` returns to the version before the one that runs."
+            )
+        }
         (_, last_good) if release.options.as_ref().is_some_and(|options| options.rollback_to == last_good) => {
             format!("Release {last_good} no longer works. `skep stack history {stack}` lists the earlier ones.")
         }

@@ -47,3 +47,13 @@ fn crash_loop_of_a_new_service_fails_the_release_long_before_its_progress_timeou
     site.ticks(60);
     assert_eq!(site.release().state(), ReleaseState::RolledBack);
 }
+
+#[test]
+fn client_may_crash_for_a_while_after_a_database_without_a_health_check_has_started() {
+    let mut site = atomic_site(&[("db", one("db1")), ("app", one("app1"))]);
+    site.world.set_fate("app2", Fate::Fails);
+    site.start(&[("db", one("db2")), ("app", one("app2"))]).unwrap();
+    site.ticks(30);
+    site.world.set_fate("app2", Fate::Runs);
+    assert_eq!((site.finish(), site.running("app")), (ReleaseState::Succeeded, vec!["app2"]));
+}

@@ -371,3 +371,13 @@ fn prune_waits_for_a_running_migration() {
     complete(&site, &task);
     assert_eq!(site.finish(), ReleaseState::Succeeded);
 }
+
+#[test]
+fn global_service_keeps_serving_while_its_release_leaves_it_no_node() {
+    let mut web = ServiceSpec { mode: Mode::Global, ..one("v1") };
+    let mut site = Site::with(&[("web", web.clone())]);
+    site.options.atomic = true;
+    web.task.placement.constraints = vec!["node.labels.typo==1".into()];
+    site.start(&[("web", web)]).unwrap();
+    assert_eq!(site.finish_checking(|site| assert_eq!(site.running("web").len(), 2)), ReleaseState::RolledBack);
+}

@@ -254,7 +254,7 @@ fn protection_outlives_the_service_that_declared_it_and_the_name_of_its_host() {
     site.wait(one, WEB, 200);
     site.request(one, ADMIN).assert(403, &[]);
 
-    let renamed = stack(&site, "deploy --fail-on-rollback s", &broken("new"));
+    let renamed = stack(&site, "deploy --atomic=false s", &broken("new"));
     renamed.fails_saying(1, &["new.internal/admin keeps", "old tasks of s_web"]);
     site.wait(one, "https://new.internal/", 200);
     site.request(one, "https://new.internal/admin").assert(403, &[]);
@@ -289,7 +289,7 @@ fn wider_allow_list_or_another_host_does_not_reach_the_old_tasks_of_a_failed_upd
     };
     stack(&site, "deploy --atomic s", &file("environment: [V=1]", OFFICE)).ok();
     let with_alias = file("entrypoint: /missing", "allow=0.0.0.0/0', 'www.web.internal:80");
-    stack(&site, "deploy --fail-on-rollback s", &with_alias).fails(1);
+    stack(&site, "deploy --atomic=false s", &with_alias).fails(1);
     site.request(one, WEB).assert(403, &[]);
     site.wait(one, "https://www.web.internal/", 403);
     stack(&site, "deploy --atomic s", &file("environment: [V=3]", "allow=0.0.0.0/0")).ok();
