@@ -210,7 +210,8 @@ fn stack_whose_configs_exceed_one_request_is_a_release_too() {
     let file = format!("services: {{web: {{image: busybox, scale: 0, configs: [{names}]}}}}\nconfigs: {{{configs}}}");
     assert_has(&with_file(&lab, "deploy", &file).ok(), &["Creating config s_c15", "Release 1 succeeded."]);
     fs::write(lab.directory().join("large"), "y".repeat(500_000)).unwrap();
-    assert_has(&with_file(&lab, "deploy", &file).ok(), &["Updating config s_c15", "Release 2 succeeded."]);
+    assert_has(&with_file(&lab, "deploy", &file).ok(), &["Updating config s_c15"]);
+    assert_eq!(run(lab.node(1), "stack history --format {{.Result}} s").ok(), "succeeded\nsucceeded");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use skep_cluster::api::{
 use super::handover::early_releases;
 use super::plan::{DATA_FIELD, Kind, Plan, Step, StepRequest, config_content_as_json};
 use super::routes::route_secrets;
+use super::state::belongs_to_stack;
 use crate::blobs::{BlobKind, NewVersion};
 use crate::client::Swarm;
 use crate::docker::blob::{Blob, BlobSpec};
@@ -83,6 +84,13 @@ impl Swarm {
             let message = "the plan is too large to be tried: rejected steps and changed secrets and configs will only \
                          show when it is applied";
             plan.warnings.push(message.to_owned());
+            for step in &mut plan.steps {
+                if let StepRequest::Blob(_, _, Some(existing)) = &step.request
+                    && !belongs_to_stack(existing.spec.labels.as_ref(), &plan.stack)
+                {
+                    step.record_rejection(format!("it does not belong to stack {}: declare it `external`", plan.stack));
+                }
+            }
             return Ok(());
         }
         let mut response = match plan.rollback {
