@@ -12,6 +12,8 @@ pub struct Blank {
     pub variable: String,
     /// The value after interpolation.
     pub text: String,
+    /// The innermost key above the value, such as the name of a container's variable.
+    pub key: String,
     /// The key of the service under which the value stands, such as `image`.
     pub(crate) section: String,
     pub(crate) file: String,

@@ -71,7 +71,8 @@ impl<'a> Interpolation<'a> {
                 *text = self.interpolate(text).map_err(|message| Error::at(&node.position, message))?;
                 if let (Some(variable), Some(section)) = (self.missing.first().cloned(), self.path.get(2).cloned()) {
                     let (file, line) = (node.position.file.to_string(), node.position.line);
-                    self.blanks.push(Blank { variable, text: text.clone(), section, file, line });
+                    let key = self.path.last().cloned().unwrap_or_default();
+                    self.blanks.push(Blank { variable, text: text.clone(), key, section, file, line });
                 }
                 warnings.extend(self.take_warnings(&node.position));
                 Ok(())

@@ -194,6 +194,10 @@ fn unset_variable_is_refused_only_where_it_would_change_what_runs() {
     deploy_with(keys, &[("PASSWORD", "other")]).ok();
     deploy_with(keys, &[]).fails_saying(1, &["stack.yaml:1", "variable PASSWORD is not set", "${PASSWORD:-}"]);
     deploy_with(&keys.replace("${PASSWORD}", "${PASSWORD:-}"), &[]).ok();
+    let keys = "environment: {A: '${A}', B: '${EXTRA}'}";
+    deploy_with(keys, &[("A", "1")]).ok();
+    deploy_with(keys, &[]).fails_saying(1, &["variable A is not set"]);
+    deploy_with(keys, &[("A", "")]).ok();
     deploy_with("environment: [TOKEN]", &[("TOKEN", "1")]).ok();
     deploy_with("environment: [TOKEN]", &[]).fails_saying(1, &["variable TOKEN is not set"]);
     deploy_with("volumes: ['/srv/${SITE}/pg:/db']", &[]).fails_saying(1, &["variable SITE is not set", "a mount"]);

@@ -62,7 +62,7 @@ pub(super) fn check(project: &Project, desired: &DesiredStack, state: &State) ->
 fn shortens_value(blank: &Blank, old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let (old, new) = (values_of(old), values_of(new));
     let is_blank =
-        |value: &&String| value.ends_with(&format!("={}", blank.text)) || blank.text.contains(value.as_str());
+        |value: &&String| **value == format!("{}={}", blank.key, blank.text) || blank.text.contains(value.as_str());
     let is_part_of = |short: &str, long: &str| {
         let mut remaining = long.chars();
         short.chars().all(|character| remaining.any(|it| it == character))
