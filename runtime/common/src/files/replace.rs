@@ -270,8 +270,10 @@ mod tests {
 
     #[test]
     fn atomic_replace_in_missing_directory_reports_not_found() {
-        let error = replace(Path::new("/nonexistent/file"), b"", 0o600, Durability::Whole).unwrap_err();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("missing/file");
+        let error = replace(&path, b"", 0o600, Durability::Whole).unwrap_err();
         assert!(error.is_not_found());
-        assert_eq!(error.to_string(), "cannot write /nonexistent/file");
+        assert_eq!(error.to_string(), format!("cannot write {}", path.display()));
     }
 }
