@@ -340,9 +340,10 @@ fn image_name_from_annotations(entry: &Descriptor) -> Option<Reference> {
     name.parse().ok().filter(|name: &Reference| name.digest().is_none())
 }
 
-/// Whether the entry is an image. Build attestations are listed next to images, with the OS `unknown`.
+/// Whether the entry is an image. Attestations and signatures are listed next to images, with the OS `unknown` or with their subject.
 fn is_image_entry(entry: &Descriptor) -> bool {
     entry.platform.as_ref().is_none_or(|platform| platform.os != "unknown")
+        && !entry.annotations.contains_key("io.containerd.manifest.subject")
 }
 
 fn no_platform_error(requested_platform: &Platform, available_platforms: BTreeSet<String>) -> LoadError {
@@ -368,6 +369,31 @@ mod tests {
             _ = archive.append_data(&mut header, name, content.as_slice());
         }
         archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn signature_beside_an_image_in_the_index_is_skipped() {
+        let layer = archive([("file", b"x".to_vec())]);
+        let config = json!({"os": "linux", "rootfs": {"type": "layers", "diff_ids": [Digest::of(&layer)]}})
+            .to_string()
+            .into_bytes();
+        let describe = |kind: &str, blob: &[u8]| json!({"mediaType": format!("application/vnd.{kind}"), "digest": Digest::of(blob), "size": blob.len()});
+        let manifest_with = |layer: Value| {
+            let manifest =
+                json!({"schemaVersion": 2, "config": describe("oci.image.config.v1+json", &config), "layers": [layer]});
+            manifest.to_string().into_bytes()
+        };
+        let manifests = [describe("oci.image.layer.v1.tar", &layer), describe("dev.sigstore.bundle.v0.3+json", b"{}")]
+            .map(manifest_with);
+        let mut entries = manifests.each_ref().map(|manifest| describe("oci.image.manifest.v1+json", manifest));
+        entries[1]["annotations"] = json!({"io.containerd.manifest.subject": Digest::of(&manifests[0])});
+        let index = json!({"schemaVersion": 2, "manifests": entries}).to_string().into_bytes();
+        let blobs = [layer, config, b"{}".to_vec()].into_iter().chain(manifests);
+        let files = Vec::from_iter(blobs.map(|blob| (format!("blobs/sha256/{}", Digest::of(&blob).hex()), blob)));
+        let files = files.iter().map(|(name, blob)| (name.as_str(), blob.clone())).chain([(INDEX, index)]);
+        let directory = tempfile::tempdir().unwrap();
+        let store = ImageStore::open(directory.path()).unwrap();
+        assert_eq!(load(&store, archive(files).as_slice(), None, None, &NoProgress).unwrap().len(), 1);
     }
 
     #[test]

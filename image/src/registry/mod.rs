@@ -11,6 +11,7 @@ mod call;
 mod challenge;
 mod error;
 mod failover;
+mod isolation;
 mod outgoing;
 mod redirect;
 mod relay;
@@ -40,7 +41,7 @@ use crate::digest::Digest;
 use crate::manifest::{ACCEPTED_MEDIA_TYPES, Descriptor, MANIFEST_BYTES_MAX};
 use crate::reference::Reference;
 use crate::registries::Endpoint;
-use call::{Call, LoopbackClient, UploadMode};
+use call::{Call, LoopbackClient, Oci, UploadMode};
 use failover::{Failover, Health};
 use relay::{Relay, ResponseHead, Subject};
 use transport::{ErrorResponse, RequestOutcome};
@@ -105,7 +106,10 @@ impl Repository {
         let mut failover = Failover::new(self);
         while let Some(transport) = failover.next_endpoint() {
             let call = Call::new(self, transport, Subject::Manifest(target)).await?;
-            let head_result = match call.run(call.client.fetch_manifest_digest(&call.image, &call.auth)).await {
+            let head_result = match call
+                .run(|oci| async move { oci.client.fetch_manifest_digest(&oci.image, &oci.auth).await })
+                .await
+            {
                 // A GET confirms that the manifest is missing, and returns the registry's error message.
                 Err(
                     RegistryError::Status { status: 405 | 501, .. }
@@ -144,8 +148,9 @@ impl Repository {
             return Ok((Digest::of(&bytes), bytes));
         }
         let call = Call::new(self, transport, Subject::Manifest(target)).await?;
-        let (bytes, digest) =
-            call.run(call.client.pull_manifest_raw(&call.image, &call.auth, &ACCEPTED_MEDIA_TYPES)).await?;
+        let (bytes, digest) = call
+            .run(|oci| async move { oci.client.pull_manifest_raw(&oci.image, &oci.auth, &ACCEPTED_MEDIA_TYPES).await })
+            .await?;
         Ok((digest.parse().unwrap_or_else(|_| Digest::of(&bytes)), bytes.into()))
     }
 
@@ -179,7 +184,10 @@ impl Repository {
         }
         let call = Call::new(self, transport, Subject::Document { kind: document_kind, bytes_max }).await?;
         let (digest, mut bytes) = (blob.digest.to_string(), Vec::new());
-        match call.run(call.client.pull_blob(&call.image, digest.as_str(), &mut bytes)).await {
+        let pull =
+            |oci: Oci| async move { Ok((oci.client.pull_blob(&oci.image, digest.as_str(), &mut bytes).await, bytes)) };
+        let (result, bytes) = call.run(pull).await?;
+        match result.map_err(|error| call.to_registry_error(&error)) {
             Ok(()) | Err(RegistryError::WrongDigest { .. }) if bytes.len() as u64 != blob.size => {
                 Err(wrong_size_error(transport, blob, bytes.len() as u64))
             }
@@ -251,13 +259,16 @@ impl Repository {
     ) -> Result<(), RegistryError> {
         let call = Call::new(self, transport, Subject::Blob).await?;
         // Given a descriptor instead of a digest, oci-client would fetch its `urls` by itself.
-        let digest = blob.digest.to_string();
+        let (digest, offset) = (blob.digest.to_string(), *sink.received);
         let download = async {
-            let (BlobResponse::Full(chunks) | BlobResponse::Partial(chunks)) =
-                call.client.pull_blob_stream_partial(&call.image, digest.as_str(), *sink.received, None).await?;
+            let (BlobResponse::Full(chunks) | BlobResponse::Partial(chunks)) = call
+                .spawn(|oci| async move {
+                    oci.client.pull_blob_stream_partial(&oci.image, digest.as_str(), offset, None).await
+                })
+                .await?;
             Ok(sink.receive(&call.relay, blob, chunks).await)
         };
-        call.run(download).await?
+        call.relay_during(download).await?
     }
 
     /// GETs a path from each endpoint in turn until one succeeds.

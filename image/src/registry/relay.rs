@@ -28,13 +28,17 @@ const UPLOAD_PATH: &str = "/upload";
 #[derive(Clone, Copy)]
 pub(super) enum Subject<'a> {
     Manifest(Target<'a>),
+    /// A manifest that is pushed under this tag.
+    NewManifest(&'a str),
     /// A blob that is read into memory.
     Document {
         kind: &'static str,
         bytes_max: u64,
     },
-    /// A blob that is streamed, looked up or mounted.
+    /// A blob that is streamed or looked up.
     Blob,
+    /// A blob that is mounted from another repository.
+    Mount,
     /// A blob that is uploaded from a file.
     Upload {
         file: &'a Path,
@@ -89,8 +93,12 @@ impl<'a> Relay<'a> {
 
     async fn forward(&self, request: hyper::Request<Incoming>) -> Result<hyper::Response<Body>, RegistryError> {
         let (request, body) = request.into_parts();
+        if !self.is_own_request(&request) {
+            let reason = format!("{} {} is no part of this operation", request.method, request.uri.path());
+            return Err(RegistryError::Client { host: self.transport.host(), reason });
+        }
         let target = match self.subject {
-            Subject::Manifest(target) if request.method.is_safe() => Some(target),
+            Subject::Manifest(target) => Some(target),
             _ => None,
         };
         match (self.send(&request, body).await, self.subject, &request.method) {
@@ -100,6 +108,25 @@ impl<'a> Relay<'a> {
             (outcome, ..) => {
                 self.translate(&request, self.repository.require_success(self.transport, outcome, target)?).await
             }
+        }
+    }
+
+    /// Whether the operation can make this request. The user's login would authorise any other too.
+    fn is_own_request(&self, request: &Parts) -> bool {
+        let repository = format!("/v2/{}/", self.transport.endpoint.repository);
+        let resource = request.uri.path().strip_prefix(&repository).and_then(|path| path.split_once('/'));
+        let is_name = |name: &str| name != ".." && !name.contains(['/', '\\', '%']);
+        match (self.subject, &request.method, resource) {
+            (Subject::Manifest(_), &Method::GET | &Method::HEAD, Some(("manifests", name)))
+            | (Subject::Blob | Subject::Document { .. }, &Method::GET | &Method::HEAD, Some(("blobs", name))) => {
+                is_name(name)
+            }
+            (Subject::NewManifest(tag), &Method::PUT, Some(("manifests", name))) => name == tag,
+            (Subject::Mount | Subject::Upload { .. }, &Method::POST, Some(("blobs", "uploads/"))) => true,
+            (Subject::Upload { .. }, &Method::PATCH | &Method::PUT, None) => {
+                request.uri.path() == UPLOAD_PATH && self.has_started_upload()
+            }
+            _ => false,
         }
     }
 

@@ -328,10 +328,13 @@ impl Transport {
                 (session.header.clone(), session.generation)
             };
             let header = header.filter(|_| scoped_url.url.origin() == base_url.origin());
-            let response = self.send_following_redirects(method, scoped_url, headers, header, body).await?;
-            let status = response.status().as_u16();
-            // Ignore challenges from a redirect target: the credentials are not meant for it.
+            let mut response = self.send_following_redirects(method, scoped_url, headers, header, body).await?;
+            // The credentials are not meant for a redirect target.
             let is_same_origin = response.url().origin() == base_url.origin();
+            if !is_same_origin && method.is_safe() {
+                response = self.repeat_anonymously(method, headers, response).await?;
+            }
+            let status = response.status().as_u16();
             if is_same_origin && attempt < 2 && self.authenticate(&response, generation).await? {
                 continue;
             }

@@ -13,7 +13,7 @@ use oci_client::Reference;
 use reqwest::header::{HeaderValue, LINK};
 use serde::Deserialize;
 
-use super::call::{Call, LoopbackClient, UploadMode};
+use super::call::{Call, LoopbackClient, Oci, UploadMode};
 use super::outgoing::{READ_CHUNK_BYTES, read_file_range};
 use super::relay::{Relay, Subject};
 use super::{RegistryError, Repository, Target, Transport};
@@ -94,14 +94,16 @@ fn parse_next_page_link(link: &str) -> Option<String> {
 impl PushTarget<'_> {
     pub(crate) async fn has_blob(&self, digest: &Digest) -> Result<bool, RegistryError> {
         let call = Call::new(self.repository, self.transport, Subject::Blob).await?;
-        call.run(call.client.blob_exists(&call.image, &digest.to_string())).await.map_err(to_push_error)
+        let digest = digest.to_string();
+        call.run(|oci| async move { oci.client.blob_exists(&oci.image, &digest).await }).await.map_err(to_push_error)
     }
 
     /// Mounts a blob from another repository of the registry. Fails if the registry ignores the request.
     pub(crate) async fn mount_blob(&self, digest: &Digest, source_repository: &str) -> Result<(), RegistryError> {
-        let call = Call::new(self.repository, self.transport, Subject::Blob).await?;
+        let call = Call::new(self.repository, self.transport, Subject::Mount).await?;
         let source = Reference::with_digest(self.transport.host(), source_repository.to_owned(), digest.to_string());
-        call.run(call.client.mount_blob(&call.image, &source, &digest.to_string())).await
+        let digest = digest.to_string();
+        call.run(|oci| async move { oci.client.mount_blob(&oci.image, &source, &digest).await }).await
     }
 
     /// Uploads a file, and starts again after a transient failure. `on_retry` gets the delay before that.
@@ -119,7 +121,10 @@ impl PushTarget<'_> {
             let relay = Relay::new(self.repository, self.transport, Subject::Upload { file, bytes_sent });
             let call = Call::with_client(&client, relay).await?;
             let content = read_file_range(file.to_owned(), 0, blob.size, piece_bytes).err_into();
-            match call.run(call.client.push_blob_stream(&call.image, content, &digest, Some(blob.size)).boxed()).await {
+            let (digest, size) = (digest.clone(), Some(blob.size));
+            let push =
+                |oci: Oci| async move { oci.client.push_blob_stream(&oci.image, content, &digest, size).boxed().await };
+            match call.run(push).await {
                 Ok(_) => return Ok(()),
                 Err(RegistryError::Status { status: 413, .. }) if mode == UploadMode::Monolithic => {
                     (mode, piece_bytes) = (UploadMode::Chunked, UPLOAD_CHUNK_BYTES);
@@ -151,8 +156,9 @@ impl PushTarget<'_> {
         let Ok(media_type) = HeaderValue::from_str(media_type) else {
             return Err(RegistryError::Client { host, reason: format!("{media_type:?} is not a valid media type") });
         };
-        let call = Call::new(self.repository, self.transport, Subject::Manifest(Target::Tag(image_tag))).await?;
-        call.run(call.client.push_manifest_raw(&call.image, bytes.to_vec(), media_type))
+        let call = Call::new(self.repository, self.transport, Subject::NewManifest(image_tag)).await?;
+        let bytes = bytes.to_vec();
+        call.run(|oci| async move { oci.client.push_manifest_raw(&oci.image, bytes, media_type).await })
             .await
             .map_err(to_push_error)?;
         match call.relay.response_head().digest {

@@ -446,8 +446,17 @@ async fn registry_credentials_are_not_sent_to_redirect_target() {
         other_host.fault(move |_, _| Some(challenge(&challenge_header)));
         let error = refused_with(&registry, &options).await;
         assert!(error.starts_with("pull access denied for"), "{error}");
-        assert!(other_host.seen().iter().all(|request| request.authorization.is_none() && request.path != "/token"));
+        assert!(other_host.seen().iter().all(|request| request.authorization.is_none()));
     }
+
+    // A token that anybody gets is fetched, and sent to the target alone.
+    other_host.fault(move |request, _| match (request.path.as_str(), request.authorization.as_deref()) {
+        ("/token", None) => Some(text(StatusCode::OK, r#"{"token":"anybody"}"#)),
+        (_, Some("Bearer anybody")) => None,
+        _ => Some(challenge(&format!("Bearer realm=\"http://{target}/token\""))),
+    });
+    pull(&store().store, &registry.reference("app"), &options, &NoProgress).await.unwrap();
+    assert!(registry.seen().iter().all(|request| request.authorization.as_deref() != Some("Bearer anybody")));
 }
 
 #[tokio::test]

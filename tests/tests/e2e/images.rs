@@ -260,17 +260,10 @@ fn pull_and_push_work_on_a_host_without_ca_certificates() {
 }
 
 #[test]
-fn pull_names_the_remedy_when_loopback_is_down_or_filtered() {
+fn pull_does_not_use_the_loopback_interface_of_the_host() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
-    let remedy = ["127.0.0.1", "the interface lo is up", "firewall"];
     node.namespace.ip(&["link set lo down"]).unwrap();
-    node.skep(&["pull", "busybox"]).fails_saying(1, &remedy);
-    node.namespace.ip(&["link set lo up"]).unwrap();
-    let filter = "table ip strict { chain input { type filter hook input priority 0; iif lo drop; }; }";
-    node.namespace.tool(&["nft", filter]).unwrap();
-    node.skep(&["pull", "busybox"]).fails_saying(1, &remedy);
-    node.namespace.tool(&["nft", "delete table ip strict"]).unwrap();
     node.skep(&["pull", "busybox"]).ok();
 }
 

@@ -70,6 +70,29 @@ impl Transport {
         Ok(true)
     }
 
+    /// Answers the challenge of a redirect target with a token that anybody gets. Any other response is returned as it is.
+    pub(super) async fn repeat_anonymously(
+        &self,
+        method: &Method,
+        headers: &HeaderMap,
+        response: Response,
+    ) -> Result<Response, RegistryError> {
+        let challenge = parse_challenges(&response).into_iter().find(|it| matches!(it, Challenge::Bearer { .. }));
+        let Some(Challenge::Bearer { realm, service, scope }) = challenge else { return Ok(response) };
+        let Some(mut url) = Url::parse(&realm).ok().filter(|url| check_target_url(response.url(), url).is_ok()) else {
+            return Ok(response);
+        };
+        let scopes = scope.iter().flat_map(|scope| scope.split_whitespace()).map(|scope| ("scope", scope));
+        url.query_pairs_mut()
+            .extend_pairs(service.as_deref().map(|service| ("service", service)).into_iter().chain(scopes));
+        let reach = AddressScope::for_response_from(response.remote_addr());
+        let reply =
+            self.send_following_redirects(&Method::GET, &ScopedUrl { url, reach }, &HeaderMap::new(), None, None).await;
+        let Ok(token) = async { self.read_token(&Method::GET, reply?).await }.await else { return Ok(response) };
+        let target = ScopedUrl { url: response.url().clone(), reach };
+        self.send_following_redirects(method, &target, headers, bearer_header(&token), None).await
+    }
+
     /// Validates the realm of a challenge.
     fn validate_realm(&self, realm: &str) -> Result<Url, RegistryError> {
         let challenge_error = |reason: String| RegistryError::Challenge { host: self.host(), reason };
