@@ -13,7 +13,7 @@ Usage: sh install.sh [--from DIRECTORY|URL] [--version VERSION] [--key FILE] [--
   --key          the OpenPGP public key that must have signed the release; it is saved for
                  later upgrades (default: /etc/skep/release-key.asc, if it exists)
   --docker       also provide the docker command and /var/run/docker.sock
-  --no-firewall  do not open the swarm's ports in firewalld or ufw
+  --no-firewall  do not open any port in firewalld or ufw
   --no-start     do not start or restart any service
 END
 }
@@ -27,7 +27,12 @@ fail() {
 fetch() {
     case $from in
         http://* | https://*)
-            if command -v curl >/dev/null; then
+            if [ -z "$key" ]; then
+                # Without a signature, only TLS vouches for the release. wget cannot refuse a redirect to plain HTTP.
+                [ "${from%%:*}" = https ] || fail "$from is not encrypted: use https://, or pass the publisher's key with --key"
+                command -v curl >/dev/null || fail "install curl, or pass the publisher's key with --key"
+                curl --fail --silent --show-error --location --proto =https --connect-timeout 30 --output "$work/$1" "$from/$1"
+            elif command -v curl >/dev/null; then
                 curl --fail --silent --show-error --location --connect-timeout 30 --output "$work/$1" "$from/$1"
             elif command -v wget >/dev/null; then
                 wget -q -T 30 -O "$work/$1" "$from/$1"

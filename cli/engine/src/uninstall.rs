@@ -160,13 +160,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debian_postrm_purges_same_entries_as_uninstall() {
-        let (_, rest) = include_str!("../../packaging/deb/skep.postrm").split_once("for name in").unwrap();
-        let names = rest.split(';').next().unwrap().split_whitespace().filter(|name| *name != "\\");
-        assert_eq!(Vec::from_iter(names).join(" "), DATA_ENTRIES);
-    }
-
-    #[test]
     fn uninstall_purge_through_symlink_keeps_unrelated_data() {
         let directory = tempfile::tempdir().unwrap();
         let (disk, root) = (directory.path().join("disk"), directory.path().join("skep"));

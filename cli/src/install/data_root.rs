@@ -1,9 +1,8 @@
-//! Supports a data directory outside `/var/lib/skep`. This module validates the directory before use, makes skep's systemd units wait until
-//! it is mounted, and records its path for `apt purge`.
+//! Supports a data directory outside `/var/lib/skep`. This module validates the directory before use, and makes skep's systemd units wait
+//! until it is mounted.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,8 +13,6 @@ use skep_runtime::Roots;
 
 use super::{environment, state, systemd};
 
-/// The file that records the data root. The Debian package's postrm script reads it, because that script runs without the binary.
-const PURGE_RECORD: &str = "/etc/skep/data-root";
 /// The mount points that the data root had at the last installation, one on each line. ZFS and mount units are not in /etc/fstab.
 const MOUNTS_RECORD: &str = "/etc/skep/data-mounts";
 /// The directories of a data root that may have a separate disk.
@@ -176,15 +173,6 @@ pub(crate) fn warn_of_other_roots(configured_root: &Path, command_root: &Path) {
              to {configured_root}. Copy what you need, and delete {default_root}"
         );
     }
-}
-
-pub(crate) fn record_for_purge(data_root: &Path) -> Result<()> {
-    let data_root: PathBuf = data_root.components().collect();
-    Ok(files::replace(Path::new(PURGE_RECORD), data_root.as_os_str().as_bytes(), 0o600, Durability::Durable)?)
-}
-
-pub(crate) fn remove_purge_record() -> Result<()> {
-    Ok(files::remove_replaced(Path::new(PURGE_RECORD))?)
 }
 
 fn drop_in_paths() -> impl Iterator<Item = PathBuf> {

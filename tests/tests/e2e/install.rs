@@ -302,9 +302,16 @@ fn install_script_installs_only_verified_releases() {
     install(directory).ok();
     assert!(installed() == "old" && host.path("/usr/local/share/doc/skep/THIRD-PARTY-NOTICES").exists());
 
-    let url = "http://127.0.0.1:8000";
+    install("http://127.0.0.1:8000").fails_saying(1, &["is not encrypted", "--key"]);
+    let (url, authority) = ("https://127.0.0.1:8443", skep_tests::test_ca::TestCa::create(lab.directory()).unwrap());
+    let (root, certificate) = (authority.root.display(), authority.issue("release", "IP:127.0.0.1").unwrap());
+    let install = |from: &str| host.sh(&format!("CURL_CA_BUNDLE='{root}' sh '{INSTALL_SH}' --from '{from}'"));
     install(url).fails_saying(1, &["cannot download"]);
-    host.sh(&format!("busybox httpd -p 127.0.0.1:8000 -h '{directory}' >/dev/null 2>&1")).ok();
+    let serve = format!("openssl s_server -quiet -WWW -accept 127.0.0.1:8443 -cert '{}'", certificate.display());
+    host.sh(&format!(
+        "cd '{directory}'; {serve} </dev/null >/dev/null 2>&1 & until curl -ks {url}/SHA256SUMS; do sleep 0.1; done"
+    ))
+    .ok();
     let tarball = write_release(&release, "x86_64", b"\x7fELF but not for this machine").unwrap();
     install(url).fails_saying(1, &["does not run on this machine"]);
     fs::write(tarball, "damaged").unwrap();

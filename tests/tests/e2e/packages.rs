@@ -16,7 +16,7 @@ fn sh_in(directory: &std::path::Path, script: &str) -> Finished {
 }
 
 #[test]
-fn deb_purge_deletes_nothing_through_a_mount() {
+fn deb_purge_deletes_the_settings_and_no_data() {
     let directory = tempfile::tempdir().unwrap();
     let sh = |script: &str| sh_in(directory.path(), script);
     // With relative paths, the script works in the temporary directory.
@@ -25,22 +25,10 @@ fn deb_purge_deletes_nothing_through_a_mount() {
         .replace("/etc/", "etc/")
         .replace("/usr/", "usr/");
     std::fs::write(directory.path().join("postrm"), script).unwrap();
-    sh("mkdir -p var/lib 'disk 1' && ln -s '../../disk 1' var/lib/skep").ok();
-    for point in ["var/lib/skep/volumes/db/_data", "var/lib/skep/volumes", "etc/skep/certs"] {
-        sh("mkdir -p var/lib/skep/volumes/db/_data var/lib/skep/.hidden").ok();
-        let share = crate::volume_moves::Share::mount(directory.path(), directory.path().join(point));
-        let finished = sh("sh postrm purge");
-        share.assert_intact();
-        finished.fails_saying(1, &["is a mount point"]);
-        drop(share);
-        assert_eq!(sh("sh postrm purge >&2; ls -A var/lib/skep/; test ! -e etc/skep").ok(), ".hidden");
-    }
-    sh("rm var/lib/skep").ok();
-    let share = crate::volume_moves::Share::mount(directory.path(), directory.path().join("var/lib/skep"));
-    assert!(sh("sh postrm purge").ok().contains("Keeping var/lib/skep/shared"));
-    share.assert_intact();
-    drop(share);
-    sh("mkdir var/lib/skep/.hidden; sh postrm purge; test ! -e var/lib/skep").ok();
+    sh("mkdir -p var/lib/skep/volumes/db/_data var/lib/skep/swarm etc/skep; cd etc/skep; touch installed.json mine.pem").ok();
+    sh("echo SKEP_ROOT=/srv/skep >etc/skep/skep.env; sh postrm purge; ls var/lib/skep/volumes/db/_data var/lib/skep/swarm").ok();
+    assert_eq!(sh("ls etc/skep").ok(), "mine.pem\nskep.env");
+    sh("rm etc/skep/mine.pem; echo '#SKEP_ROOT=' >etc/skep/skep.env; sh postrm purge; test ! -e etc/skep").ok();
 }
 
 /// Only in `make test-all`.
@@ -167,7 +155,7 @@ mod in_vm {
         sh(&format!("systemctl stop skep-agent; {GET}; systemctl start skep-agent; {GET}"));
         assert_eq!(sh(PROXIES), second_proxy);
 
-        assert!(sh("dpkg --purge skep-docker skep").contains("volume data"));
+        sh("dpkg --purge skep-docker skep; ls /var/lib/skep/volumes/data/_data; rm -r /var/lib/skep");
         sh(&format!("! {PROXIES}"));
         assert_eq!(footprint(), before);
     }

@@ -62,9 +62,9 @@ mod extended {
         sh("rm -r /etc/systemd/system/skep.service.d");
         assert!(server.sh("skep system check").stdout.contains("wait for the mount"));
 
-        sh("touch /srv/disk/skep/notes; dpkg --remove skep; umount '/srv/my data'");
-        server.sh("dpkg --purge skep").fails_saying(1, &["/srv/my data, which is not mounted"]);
-        sh("mount '/srv/my data'; dpkg --purge skep");
+        sh(&format!("touch /srv/disk/skep/notes; dpkg --purge skep; {INSTALL}"));
+        wait_for_app(&server);
+        sh("skep exec app ls /data/kept; skep node ls; skep system uninstall --purge --force; dpkg --purge skep");
         assert_eq!(sh("ls -A /srv/disk/skep; ip -br link show type bridge; find /etc /run -name '*skep*'"), "notes");
     }
 
@@ -127,6 +127,8 @@ mod extended {
         let sh = |script: &str| server.sh(script).ok();
         sh("mkdir -p /etc/docker; echo '{\"iptables\": false}' >/etc/docker/daemon.json; systemctl start docker");
         assert!(sh("/srv/skep system install --docker 2>&1").contains("stop the daemon that owns"));
+        server.sh(RUN_APP).fails_saying(125, &["\"iptables\": false"]);
+        sh("rm /etc/docker/daemon.json");
         sh(&format!("{RUN_APP}; test -z \"$(/usr/bin/docker ps -q)\""));
         assert!(sh(&format!("{INSTALL} 2>&1")).contains("install the package skep-docker"));
         sh("apt-get install -y /srv/skep-docker.deb");
