@@ -73,6 +73,11 @@ impl NetPaths {
         self.root.join("networks")
     }
 
+    /// The host firewall's rules for published ports. Unlike the networks beside it, its name does not end in `.json`.
+    pub(crate) fn gate_file(&self) -> PathBuf {
+        self.networks_directory().join("gate")
+    }
+
     /// The directory of namespace files.
     pub fn namespaces_directory(&self) -> PathBuf {
         self.run_root.join("netns")

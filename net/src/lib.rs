@@ -28,13 +28,16 @@ mod state;
 
 pub use error::{Error, Result};
 pub use files::NetPaths;
+pub use host::firewalld::firewalld_fingerprint;
 pub use host::input_firewall::diagnose_proxy_ports;
 pub use host::rootless::lacks_network_admin_rights;
 pub use kernel::descriptors::raise_open_file_limit;
+pub use kernel::esp_probe::EspProbe;
 pub use kernel::idle_bridge::remove_idle_bridge;
 pub use kernel::move_links::move_links;
 pub use kernel::netns::in_namespace;
 pub use model::endpoints::Endpoints;
+pub use model::gate::{Addresses, Gate, GateAction, GateRule, Rate};
 pub use model::ids::{MacAddress, NetworkId, SandboxId, ServiceId};
 pub use model::intent::{
     Balance, DnsPorts, EncryptedPeer, EndpointIntent, NetworkRef, NodeIntent, NumberedEspKey, OverlayEndpoint,

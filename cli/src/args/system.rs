@@ -58,7 +58,10 @@ pub(crate) struct Install {
     /// Also provide the docker command and /var/run/docker.sock
     #[arg(long)]
     pub docker: bool,
-    /// Never open the swarm's ports in firewalld or ufw on this host
+    /// Apply the rules of firewalld and ufw to the published ports that an upgrade has left open
+    #[arg(long)]
+    pub enforce_firewall: bool,
+    /// Never open a port in firewalld or ufw on this host
     #[arg(long, env = "SKEP_NO_FIREWALL", value_parser = clap::builder::FalseyValueParser::new())]
     pub no_firewall: bool,
     /// Do not open the HTTP proxy's ports in firewalld or ufw on this host; =false opens them again

@@ -8,7 +8,6 @@ use anyhow::{Context, Result, bail, ensure};
 use skep_common::human::binary_size;
 use skep_engine::VERSION;
 use skep_engine::uninstall::StoredData;
-use skep_runtime::Roots;
 
 use super::container::prune::prompt_confirmation;
 use super::swarm::agent_launch_settings;
@@ -46,7 +45,6 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
     install_state.record.no_proxy_firewall = args.no_proxy_firewall.unwrap_or(install_state.record.no_proxy_firewall);
     install_state.save()?;
     data_root::require_mounts(&data_root_dir)?;
-    data_root::remove_purge_record()?;
     let remedy = "exempt skep-agent in its override_rc, or it may restart all managers at once";
     warn_if_step_failed("configure needrestart", needrestart::exempt_units().context(remedy));
     systemd::enable_units(&mut install_state, units_moved)?;
@@ -80,6 +78,9 @@ pub(super) fn install_on_host(node: &Node, args: &Install) -> Result<i32> {
             "close the unused swarm ports",
             node.engine().close_unused_swarm_ports().map_err(Into::into),
         );
+        if args.enforce_firewall {
+            node.engine().enforce_firewall()?;
+        }
         if !args.no_start {
             start_services(node, &mut install_state, &install_layout)?;
             restart_outdated_servers(&install_layout);
@@ -180,8 +181,6 @@ pub(super) fn uninstall_from_host(node: &Node, args: &Uninstall) -> Result<i32> 
             eprintln!("WARNING: {} is not skep's, and was not deleted", foreign_path.display());
         }
         migrate::remove_overrides()?;
-    } else if install_layout.is_packaged() && engine.roots().root != Roots::default().root {
-        data_root::record_for_purge(&engine.roots().root)?;
     }
     install_state.remove_install_record(args.purge)?;
     if install_layout.is_packaged() {

@@ -24,6 +24,11 @@ const ZONES: Object = Object {
     interface: "org.fedoraproject.FirewallD1.zone",
 };
 
+/// A value that changes with firewalld's rules, and costs far less than asking it. `None` if it has no table.
+pub fn firewalld_fingerprint() -> Option<Vec<u8>> {
+    foreign::rule_handles(&NetlinkSocket::open(Protocol::Netfilter).ok()?, TABLE).ok()?
+}
+
 /// Adds the bridges that firewalld does not know to the trusted zone. `diagnose` reports a failure. Must not be called
 /// with the network lock held, or all its waiters would wait for firewalld.
 pub(crate) fn trust_bridges(bridges: &[String]) {

@@ -399,6 +399,9 @@ pub struct NodeIntent {
     /// There is no NAT between the nodes, so overlay frames are accepted only from their known addresses.
     #[serde(default)]
     pub untranslated: bool,
+    /// The published ports on which a process of the host listens at a loopback address. It keeps those connections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub loopback_ports: Vec<(PortProtocol, u16)>,
     /// The overlays that should exist on this node.
     #[serde(default)]
     pub networks: Vec<OverlayIntent>,
@@ -424,6 +427,7 @@ impl NodeIntent {
             data_path_port: VXLAN_PORT,
             underlay_mtu: None,
             untranslated: false,
+            loopback_ports: Vec::new(),
             networks: Vec::new(),
             endpoints: Endpoints::default(),
             services: Services::default(),
@@ -464,6 +468,7 @@ impl NodeIntent {
             endpoints: Endpoints::default(),
             services: Services::default(),
             sealed: self.sealed.clone(),
+            loopback_ports: self.loopback_ports.clone(),
             ..*self
         }
     }

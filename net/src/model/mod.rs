@@ -4,6 +4,7 @@
 //! Built by `plan` (desired state) and `observe` (actual state), and compared by `diff`. No kernel access.
 
 pub(crate) mod endpoints;
+pub(crate) mod gate;
 pub(crate) mod ids;
 pub(crate) mod intent;
 pub(crate) mod ipam;

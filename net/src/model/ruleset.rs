@@ -6,10 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use ipnet::{IpNet, Ipv4Net};
 use skep_common::PortProtocol;
 
+use crate::model::gate::Rate;
 use crate::model::{Family, Layer};
 use crate::model::{ipv6, names};
 
@@ -79,6 +81,8 @@ pub(crate) enum Data {
     Mark,
     Verdict,
     Port,
+    /// The recent connections of each key, which the kernel counts.
+    Rate,
 }
 
 /// A named set or map.
@@ -103,6 +107,7 @@ pub(crate) enum Value {
 pub(crate) enum Verdict {
     Accept,
     Drop,
+    Return,
     Goto(String),
     /// Jumps to a chain, and returns if it ends without a verdict.
     Jump(String),
@@ -143,6 +148,10 @@ pub(crate) enum Expression {
     Payload { base: u32, offset: u32, length: u32, register: u32 },
     /// Ends the rule unless the data starting at register 0 equals (or differs from) this value.
     Compare { equal: bool, value: Vec<u8> },
+    /// Ends the rule unless the port in register 0 is in the range.
+    InPortRange(RangeInclusive<u16>),
+    /// Counts a packet for the key starting at register 0, and ends the rule if that key is above the rate.
+    WithinRate { set: String, rate: Rate },
     /// Masks the data starting at register 0.
     Mask { mask: Vec<u8> },
     /// Loads a constant.
@@ -210,6 +219,7 @@ impl Expression {
         match self {
             Self::InSet { set: name }
             | Self::NotInSet { set: name }
+            | Self::WithinRate { set: name, .. }
             | Self::InMap { map: name }
             | Self::PortInMap { map: name }
             | Self::VerdictMap { map: name } => Some(name),
@@ -369,6 +379,7 @@ impl Verdict {
         match self {
             Self::Drop => (0, ""),
             Self::Accept => (1, ""),
+            Self::Return => (-5, ""),
             Self::Jump(chain) => (-3, chain),
             Self::Goto(chain) => (-4, chain),
         }

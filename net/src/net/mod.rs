@@ -7,6 +7,7 @@
 //! reconciliation. Only work that cannot affect other callers runs without the lock: creating an empty network namespace beforehand, and
 //! afterwards calling firewalld (which may be slow) and letting the kernel destroy namespaces and their interfaces.
 
+mod gate;
 pub(crate) mod inspect;
 pub(crate) mod networks;
 pub(crate) mod port_drain;
@@ -152,7 +153,7 @@ impl Net {
     /// Loads the state with only these containers' records.
     fn load_state_with_records(&self, records: &[Arc<SandboxRecord>]) -> Result<State> {
         let state = State::new(&self.paths, self.networks.list()?, records);
-        Ok(State { ports_elsewhere: self.uplink.is_some(), ..state })
+        Ok(State { ports_elsewhere: self.uplink.is_some(), gate: Arc::new(self.gate()?.unwrap_or_default()), ..state })
     }
 
     /// Runs `work` in the host's network namespace, or in the rootless one that stands in for it.

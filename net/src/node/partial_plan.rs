@@ -40,6 +40,7 @@ impl PartialPlan {
     pub(crate) fn from_state_change(before: &State, after: &State) -> Option<Self> {
         let (old, new) = before.node.as_deref().zip(after.node.as_deref())?;
         if before.kernel != after.kernel
+            || before.gate != after.gate
             || before.gateway_bridge() != after.gateway_bridge()
             || !old.eq_ignoring_members(new)
         {

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use skep_common::PortProtocol;
 
 use super::sandbox::bridge_name;
-use super::{EndpointIndex, antispoof, local_ingress, mesh, vxlan_filter};
+use super::{EndpointIndex, antispoof, gate, local_ingress, mesh, vxlan_filter};
 use crate::kernel::nft::{Chain, Data, E, Hook, Key, Map, Rule};
 use crate::kernel::xfrm;
 use crate::model::ids::NetworkId;
@@ -120,12 +121,19 @@ fn bridge_ruleset(state: &State, networks: &[&NetworkDefinition], family: Family
     }
     maps.extend([set_of_map_keys(&wildcard_ports, PUBLISHED), set_of_map_keys(&address_ports, ADDRESS_PUBLISHED)]);
     maps.extend([wildcard_ports, address_ports].into_iter().chain(direct_access_ports(state, networks, family)));
-    let publish_rules = dnat_rules(family, mesh_address.is_some(), None);
+    let mut publish_rules = dnat_rules(family, mesh_address.is_some(), Vec::new());
+    // The first rule skips the packets that are not for this host.
+    publish_rules.splice(1..1, gate::plan_gate(&state.gate, family, &mut chains, &mut maps));
     // Exempt the stub resolver: a service may publish port 53 before it has a task, and the node needs DNS to pull that task's image.
     let to_stub =
         || concat_rule([ruleset::match_destination_subnet(STUB_RESOLVER), ruleset::match_destination_port(53)]);
-    let mut publish_local =
-        dnat_rules(family, mesh_address.is_some(), mesh_address.is_some_and(|it| it.is_ipv4()).then(to_stub));
+    let to_listener = |(protocol, port): &(PortProtocol, u16)| {
+        let loopback = ruleset::match_destination_subnet(loopback_subnet(family));
+        concat_rule([loopback, ruleset::match_protocol(*protocol), ruleset::match_destination_port(*port)])
+    };
+    let listeners = state.node.iter().flat_map(|node| &node.intent.loopback_ports).map(to_listener);
+    let exempt_matches = listeners.chain(mesh_address.is_some_and(|it| it.is_ipv4()).then(to_stub)).collect();
+    let mut publish_local = dnat_rules(family, mesh_address.is_some(), exempt_matches);
     let kernel_settings = match family {
         Family::Ipv4 => state.kernel.ipv4,
         Family::Ipv6 => state.kernel.ipv6,
@@ -196,18 +204,18 @@ fn mesh_entry_address(state: &State, family: Family) -> Option<IpAddr> {
 }
 
 /// DNAT rules from published ports to containers. Ports bound to one address come first; the rules for the other ports skip packets that
-/// match `exempt_match`.
+/// match one of `exempt_matches`.
 ///
 /// A packet may see rules from before a change and maps from after it, and so find no local task. The load balancer is
 /// therefore the fallback for all mesh ports, whatever the state of their tasks.
-fn dnat_rules(family: Family, has_mesh: bool, exempt_match: Option<Rule>) -> Vec<Rule> {
+fn dnat_rules(family: Family, has_mesh: bool, exempt_matches: Vec<Rule>) -> Vec<Rule> {
     let dnat_via_map = |map: &str| vec![E::InMap { map: map.to_owned() }, E::Dnat { family, port: true }];
     let address = vec![ruleset::load_destination(family)];
     let mut rules = vec![
         concat_rule([ruleset::destination_is_local(false), ruleset::accept_packet()]),
         concat_rule([address, load_port_key(ruleset::address_word_count(family)), dnat_via_map(ADDRESS_PORTS)]),
     ];
-    rules.extend(exempt_match.map(|exempt_match| concat_rule([exempt_match, ruleset::accept_packet()])));
+    rules.extend(exempt_matches.into_iter().map(|exempt_match| concat_rule([exempt_match, ruleset::accept_packet()])));
     rules.extend(has_mesh.then(|| {
         concat_rule([load_port_key(0), vec![E::VerdictMap { map: local_ingress::LOCAL_PORTS_MAP.to_owned() }]])
     }));

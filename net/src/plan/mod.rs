@@ -9,6 +9,7 @@ mod container_rules;
 pub(crate) mod dns_records;
 mod endpoint_index;
 mod firewall;
+mod gate;
 mod local_ingress;
 mod mesh;
 mod node;

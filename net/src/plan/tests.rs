@@ -141,6 +141,7 @@ fn state_with(backend: Backend) -> State {
         networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
         sandboxes: BTreeMap::new(),
         node: Some(Arc::new(node)),
+        gate: Arc::default(),
         kernel: Kernel::default(),
         egress_mtu: None,
         ports_elsewhere: false,

@@ -12,7 +12,7 @@ use nix::unistd::geteuid;
 const BUS: &str = "/run/dbus/system_bus_socket";
 
 /// The maximum length of a D-Bus reply, in bytes. Longer replies are rejected.
-const REPLY_LEN_MAX: usize = 1 << 20;
+const REPLY_LEN_MAX: usize = 32 << 20;
 
 /// D-Bus message types.
 const CALL: u8 = 1;

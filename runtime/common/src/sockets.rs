@@ -190,6 +190,27 @@ pub fn is_listened_on(port: u16, protocol: PortProtocol, on_loopback: bool) -> b
     own_listening_sockets(protocol).iter().any(|socket| socket.port == port && (on_loopback || !socket.on_loopback))
 }
 
+/// Moves this thread into a network namespace that has only a loopback interface. Does nothing if it may not create one.
+///
+/// # Errors
+/// The interface cannot be brought up.
+pub fn isolate_thread() -> std::io::Result<()> {
+    use std::os::fd::AsRawFd;
+
+    use nix::libc::{IFF_UP, NLM_F_REQUEST, RTM_SETLINK};
+    use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, send, socket};
+
+    if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+        return Ok(());
+    }
+    let netlink = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;
+    // `struct nlmsghdr`, and `struct ifinfomsg` for the interface with the index 1.
+    let header =
+        [&32_u32.to_ne_bytes()[..], &RTM_SETLINK.to_ne_bytes(), &(NLM_F_REQUEST as u16).to_ne_bytes(), &[0; 8]];
+    let link = [0, 1, IFF_UP, IFF_UP].map(i32::to_ne_bytes);
+    Ok(send(netlink.as_raw_fd(), &[header.concat(), link.concat()].concat(), MsgFlags::empty()).map(drop)?)
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -12,6 +12,7 @@ use crate::convert::container::{config, validate};
 use crate::docker::create::{CreateRequest, CreateResponse};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::firewall::ANY_ADDRESS;
 use crate::images::PlatformChoice;
 
 /// A request to create a container.
@@ -87,6 +88,10 @@ impl Engine {
         runtime.images().make_image_durable(&image.id)?;
         parsed_request.warnings.extend(validate::validate_on_host(&runtime, &mut parsed_request.config)?);
         parsed_request.config.mounts.iter().try_for_each(|mount| check_volume_is_here(&runtime, mount))?;
+        let ports = parsed_request.config.ports.iter();
+        let ports = ports.map(|it| (it.host_ip.unwrap_or(ANY_ADDRESS), it.host_port.unwrap_or(0), it.protocol));
+        let chosen_ports = parsed_request.config.publish_all.then(|| (ANY_ADDRESS, 0, Default::default()));
+        parsed_request.warnings.extend(self.prepare_firewall(ports.chain(chosen_ports))?);
         parsed_request.config.request = requested::encode_request_for_storage(&request.body, &image.config);
         let overlay_indexes = match self.swarm_endpoint_indexes(&runtime, &parsed_request.config) {
             // As in Docker, a network has to exist only when the container starts.
@@ -135,7 +140,7 @@ impl Engine {
     }
 }
 
-fn parse_container_request(request: &CreateContainer) -> Result<config::ParsedConfig> {
+pub(crate) fn parse_container_request(request: &CreateContainer) -> Result<config::ParsedConfig> {
     let mut parsed_request = config::parse_create_request(request.name.as_deref(), &request.body)?;
     (parsed_request.config.volume_owner, parsed_request.config.renews_volumes) =
         (request.volume_owner.clone(), request.renews_volumes);

@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_net::{Finding, Net};
+use skep_net::{Addresses, Finding, Net};
 
 use super::flows::{Flow, Member, anyone};
 use super::monitor::Status;
-use super::rules::{Addresses, Entry, Port, Rule, Ruleset, format_subnet};
+use super::rules::{Entry, Port, Rule, Ruleset, format_subnet};
 use super::{Firewall, firewalld, record, ufw};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
@@ -19,7 +19,8 @@ const LISTED_MAX: usize = 5;
 impl Engine {
     /// Reports what is wrong with the swarm's ports in firewalld and ufw. Blocks.
     pub fn diagnose_firewall(&self) -> Vec<Finding> {
-        self.try_diagnose_firewall().unwrap_or_else(|error| {
+        let findings = self.try_diagnose_firewall().and_then(|it| Ok([it, self.find_exempt_ports()?].concat()));
+        findings.unwrap_or_else(|error| {
             let problem = format!("cannot check the swarm's ports in the firewall: {}", chain_of(&error));
             vec![Finding::new(problem, "remove that cause, and run `skep system check` again")]
         })

@@ -7,7 +7,9 @@ use std::time::Duration;
 use ipnet::IpNet;
 use skep_common::dbus::{Bus, Failure, Object, Reply, Text};
 
-use super::rules::{Addresses, Entry, Rule, Ruleset, Zones, format_subnet, parse_port_range, parse_subnet};
+use skep_net::{Addresses, Rate};
+
+use super::rules::{Entry, Port, Rule, Ruleset, Zones, format_subnet, parse_port_range, parse_subnet};
 use super::{Firewall, tool};
 use crate::ErrorKind;
 use crate::error::{Error, Result};
@@ -60,14 +62,16 @@ pub(super) fn has_strict_forward_ports() -> bool {
 
 /// A rich rule in firewalld's canonical form, or a plain port.
 pub(super) fn rule_text(rule: &Rule) -> String {
+    let (ports, protocol) = (rule.ports_text('-'), rule.port.protocol());
+    let traffic_clause = match rule.port {
+        Port::Esp => format!(r#"protocol value="{protocol}""#),
+        _ => format!(r#"port port="{ports}" protocol="{protocol}""#),
+    };
     let (address_keyword, subnet) = match (rule.source, rule.destination) {
         (Some(source), _) => ("source", source),
         (None, Some(destination)) => ("destination", destination.into()),
-        (None, None) => return format!("port {}", rule.port),
-    };
-    let traffic_clause = match rule.port.number() {
-        Some(port_number) => format!(r#"port port="{port_number}" protocol="{}""#, rule.port.protocol()),
-        None => format!(r#"protocol value="{}""#, rule.port.protocol()),
+        (None, None) if rule.is_open_to_all() => return format!("port {}", rule.port),
+        (None, None) => return format!("rule {traffic_clause} accept"),
     };
     let family = if subnet.addr().is_ipv4() { "ipv4" } else { "ipv6" };
     format!(r#"rule family="{family}" {address_keyword} address="{}" {traffic_clause} accept"#, format_subnet(subnet))
@@ -124,12 +128,16 @@ pub(super) fn read_rules() -> Result<Ruleset> {
         zones
             .by_interface
             .extend(zone_bindings.remove("interfaces").into_iter().flatten().map(|it| (it, zone.clone())));
-        entries.extend(client.read_zone(&zone)?.into_iter().map(|entry| Entry { scope: zone.clone(), ..entry }));
+        let (zone_entries, target) = client.read_zone(&zone)?;
+        entries.extend(zone_entries.into_iter().map(|entry| Entry { scope: zone.clone(), ..entry }));
+        if ["DROP", "REJECT"].contains(&target.trim_matches('%')) {
+            zones.closed.insert(zone.clone());
+        }
         for source in zone_bindings.remove("sources").unwrap_or_default() {
-            let subnets = Client::resolve_addresses(&source)?;
+            let subnets = client.resolve_addresses(&source)?;
             zones.by_source.extend(subnets.iter().map(|subnet| (*subnet, zone.clone())));
-            // An operator bans a source by adding it to the `drop` or `block` zone.
-            if matches!(zone.as_str(), "drop" | "block") {
+            // An operator bans a source by adding it to a zone such as `drop` or `block`.
+            if zones.closed.contains(&zone) {
                 let (text, source) = (format!("source {source}"), Addresses::In(subnets));
                 entries.push(Entry { text, scope: zone.clone(), source, ..Entry::default() });
             }
@@ -164,16 +172,14 @@ impl Client {
     }
 
     /// Resolves a subnet or `ipset:NAME`. A MAC address yields nothing.
-    fn resolve_addresses(text: &str) -> Result<Vec<IpNet>> {
+    fn resolve_addresses(&mut self, text: &str) -> Result<Vec<IpNet>> {
         let Some(name) = text.strip_prefix("ipset:") else { return Ok(Vec::from_iter(parse_subnet(text))) };
-        // Use a separate D-Bus connection, because an oversized reply, such as an ipset of whole countries, closes the connection. Such an
-        // ipset is assumed to contain no node.
-        let entries = Self::connect()?.query(IPSET, "getEntries", &[name], Reply::read_strings).unwrap_or_default();
+        let entries = self.query(IPSET, "getEntries", &[name], Reply::read_strings)?;
         Ok(entries.iter().filter_map(|entry| parse_subnet(entry)).collect())
     }
 
-    /// A zone's rules in the order of evaluation: by priority, and denials first.
-    fn read_zone(&mut self, zone: &str) -> Result<Vec<Entry>> {
+    /// A zone's rules in the order of evaluation (by priority, and denials first), and its target.
+    fn read_zone(&mut self, zone: &str) -> Result<(Vec<Entry>, String)> {
         let accept_entry = |text: String| Entry { text, accepts: true, ..Entry::default() };
         let mut plain_entries = Vec::new();
         for port in self.query(ZONE, "getPorts", &[zone], |reply| reply.read_array(4, Reply::read_strings))? {
@@ -199,11 +205,12 @@ impl Client {
             reply.read_u32()?;
             reply.read_string()
         };
-        if self.query(MAIN, "getZoneSettings", &[zone], read_target)? == "ACCEPT" {
+        let target = self.query(MAIN, "getZoneSettings", &[zone], read_target)?;
+        if target == "ACCEPT" {
             prioritized_entries.push((i32::MAX, accept_entry("target ACCEPT".to_owned())));
         }
         prioritized_entries.sort_by_key(|(rich_rule_priority, entry)| (*rich_rule_priority, entry.accepts));
-        Ok(prioritized_entries.into_iter().map(|(_, entry)| entry).collect())
+        Ok((prioritized_entries.into_iter().map(|(_, entry)| entry).collect(), target))
     }
 
     fn expand_service(&mut self, rule_template: &Entry, service: &str) -> Result<Vec<Entry>> {
@@ -227,8 +234,9 @@ impl Client {
             accepts: has_any(&["accept"]),
             is_ipv6: fields.get("rule family").map(|family| *family == "ipv6"),
             protocol: fields.get("protocol value").map(|protocol| (*protocol).to_owned()),
-            source: Self::read_condition(fields, "source")?,
-            destination: Self::read_condition(fields, "destination")?,
+            source: self.read_condition(fields, "source")?,
+            destination: self.read_condition(fields, "destination")?,
+            rate: parse_rate(text),
             ..Entry::default()
         };
         match (fields.get("service name"), fields.get("port port").zip(fields.get("port protocol"))) {
@@ -238,15 +246,23 @@ impl Client {
         }
     }
 
-    fn read_condition(fields: &BTreeMap<String, &str>, address_keyword: &str) -> Result<Addresses> {
+    fn read_condition(&mut self, fields: &BTreeMap<String, &str>, address_keyword: &str) -> Result<Addresses> {
         let get_field = |name| fields.get(&format!("{address_keyword} {name}"));
         let subnets = match (get_field("address").or(get_field("mac")), get_field("ipset")) {
-            (Some(address), _) => Self::resolve_addresses(address)?,
-            (None, Some(name)) => Self::resolve_addresses(&format!("ipset:{name}"))?,
+            (Some(address), _) => self.resolve_addresses(address)?,
+            (None, Some(name)) => self.resolve_addresses(&format!("ipset:{name}"))?,
             (None, None) => return Ok(Addresses::Any),
         };
         Ok(if get_field("not").is_some() { Addresses::NotIn(subnets) } else { Addresses::In(subnets) })
     }
+}
+
+/// The limit of a rich rule's `accept`. Its `log` may have another.
+fn parse_rate(text: &str) -> Option<Rate> {
+    let (count, period) = text.rsplit_once(r#" accept limit value=""#)?.1.split_once('/')?;
+    let (_, seconds) =
+        [('s', 1), ('m', 60), ('h', 3600), ('d', 86400)].into_iter().find(|it| period.starts_with(it.0))?;
+    Some(Rate { count: count.parse().ok()?, seconds, is_per_source: false })
 }
 
 /// Skips the version, the short name and the description at the start of every firewalld settings reply.

@@ -1,8 +1,9 @@
-//! Opens the swarm's ports in firewalld and ufw for the other nodes, and the HTTP proxy's for everyone, while this node is in a swarm.
+//! Opens the swarm's ports in firewalld and ufw for the other nodes, and published ports and the HTTP proxy's for everyone.
 //!
 //! The `monitor` module runs in the agent and watches the swarm's membership, and `flows` lists the incoming traffic that this node must
 //! accept. The `plan` module compares that list with the firewall's current rules (modelled in `rules`), and `record` adds and removes
-//! rules to match. The `check` module reports ports that are still closed.
+//! rules to match. The `check` module reports ports that are still closed. For published ports, `published` interprets the operator's rules,
+//! and `gate` makes them hold.
 //!
 //! Invariants:
 //! - A firewall rule is written to skep's record before it is added, and only recorded rules are removed.
@@ -13,28 +14,40 @@
 mod check;
 mod firewalld;
 mod flows;
+mod gate;
 pub(crate) mod monitor;
 mod plan;
 mod proxy_ports;
+mod published;
 mod record;
 mod rules;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
-mod tool;
+pub(crate) mod tool;
 mod ufw;
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::check::UNKNOWN_PEER;
+pub(crate) use self::gate::leaves_ports_to_firewall;
 use self::rules::{Rule, Ruleset};
 use crate::error::Result;
+
+/// The address of a port that is published on all of them.
+pub(crate) const ANY_ADDRESS: std::net::IpAddr = std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Firewall {
     Firewalld,
     Ufw,
+}
+
+impl std::fmt::Display for Firewall {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(if *self == Self::Ufw { "ufw" } else { "firewalld" })
+    }
 }
 
 impl Firewall {

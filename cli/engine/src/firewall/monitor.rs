@@ -1,4 +1,4 @@
-//! The agent's task that keeps the firewall in step with the swarm, and the status that it publishes for commands.
+//! The agent's task that keeps the firewall in step with the swarm and the published ports, and the status that it publishes for commands.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,15 +11,16 @@ use skep_common::files::{self, Durability};
 use tokio::sync::watch;
 
 use super::flows::{Member, Tunnels};
-use super::{Firewall, is_in_host_network, record};
+use super::record::{self, Permission};
+use super::{Firewall, is_in_host_network, ufw};
 use crate::agent::{FIREWALL_FEATURE, liveness};
 use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
-/// How often the node's role and addresses are checked for changes.
+/// How often the node's role, addresses and ports, and the firewall's rules, are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How soon a firewall that was enabled or changed is noticed, and a failure is retried.
+/// How soon any other change is noticed, such as of an ipset, and a failure is retried.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The recheck interval while firewalld runs, which is expensive to query.
 const FIREWALLD_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -97,9 +98,12 @@ impl FirewallMonitor {
         health.wait_until_started().await;
         let mut network_changes = self.tunnels.subscribe();
         let (mut status, mut next_check_at) = (Status { pid: std::process::id(), ..Status::default() }, Instant::now());
+        let mut last_inputs = None;
         loop {
-            let swarm_membership = self.member(&health);
-            if swarm_membership == status.member && Instant::now() < next_check_at {
+            let (swarm_membership, engine_handle) = (self.member(&health), engine.clone());
+            let inputs = run_blocking(move || read_inputs(&engine_handle)).await.ok();
+            let is_unchanged = std::mem::replace(&mut last_inputs, inputs) == last_inputs;
+            if is_unchanged && swarm_membership == status.member && Instant::now() < next_check_at {
                 tokio::time::timeout(POLL_INTERVAL, network_changes.changed()).await.ok();
                 continue;
             }
@@ -118,16 +122,25 @@ impl FirewallMonitor {
     }
 }
 
+/// The fingerprints of the firewalls, and the published ports if there is a firewall. Blocks.
+fn read_inputs(engine: &Engine) -> Result<impl PartialEq + use<>> {
+    let fingerprints = [ufw::fingerprint(), skep_net::firewalld_fingerprint()];
+    let ports = fingerprints.iter().any(Option::is_some).then(|| engine.exposed_ports()).transpose()?;
+    Ok((fingerprints, ports))
+}
+
 /// Runs one reconciliation pass, and returns the delay until the next one. The delay is zero after a change.
 fn run_round(engine: &Engine, swarm_membership: Option<&Member>) -> Result<Duration> {
-    let Some(swarm_membership) = swarm_membership else {
-        return engine.close_unused_swarm_ports().map(|()| RECHECK_INTERVAL);
-    };
-    let firewalls = if record::may_change_firewall()? { Firewall::list_active()? } else { Vec::new() };
-    if !firewalls.is_empty() && !record::reconcile(engine, &firewalls, swarm_membership)? {
+    let (readings, gate) = engine.update_gate(&BTreeSet::new(), true)?;
+    if swarm_membership.is_none() {
+        engine.close_unused_swarm_ports()?;
+    }
+    let may_change = !readings.is_empty() && record::permission()? == Permission::Granted;
+    if may_change && !record::reconcile(engine, &readings, &gate, swarm_membership)? {
         return Ok(Duration::ZERO);
     }
-    Ok(if firewalls.contains(&Firewall::Firewalld) { FIREWALLD_RECHECK_INTERVAL } else { RECHECK_INTERVAL })
+    let has_firewalld = readings.iter().any(|reading| reading.all.firewall == Firewall::Firewalld);
+    Ok(if has_firewalld { FIREWALLD_RECHECK_INTERVAL } else { RECHECK_INTERVAL })
 }
 
 impl Engine {

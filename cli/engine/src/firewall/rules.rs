@@ -1,12 +1,13 @@
 //! A common model of the input rules of firewalld and ufw, which decides whether they accept a given flow of traffic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use skep_net::{Addresses, PortProtocol, Rate};
 
 use super::Firewall;
 use super::flows::Flow;
@@ -26,6 +27,10 @@ impl Port {
             Self::Udp(_) => "udp",
             Self::Esp => "esp",
         }
+    }
+
+    pub(super) fn published(self) -> Option<(PortProtocol, u16)> {
+        self.protocol().parse().ok().zip(self.number())
     }
 
     pub(super) fn number(self) -> Option<u16> {
@@ -52,6 +57,9 @@ pub(super) struct Rule {
     /// firewalld's zone or ufw's interface; empty for all interfaces.
     pub scope: String,
     pub port: Port,
+    /// Set for a rule that opens published ports: the end of their range.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_port: Option<u16>,
     pub source: Option<IpNet>,
     pub destination: Option<IpAddr>,
 }
@@ -59,7 +67,15 @@ pub(super) struct Rule {
 impl Rule {
     /// Whether the rule opens its port to everyone. Only version 0.2.0 added such rules.
     pub(super) fn is_open_to_all(&self) -> bool {
-        self.source.is_none() && self.destination.is_none()
+        self.source.is_none() && self.destination.is_none() && self.last_port.is_none()
+    }
+
+    /// The port or the range; empty for ESP.
+    pub(super) fn ports_text(&self, separator: char) -> String {
+        match (self.port.number(), self.last_port) {
+            (Some(first), Some(last)) if first != last => format!("{first}{separator}{last}"),
+            (number, _) => number.map(|number| number.to_string()).unwrap_or_default(),
+        }
     }
 
     /// Whether this rule accepts everything that `other` does.
@@ -70,27 +86,6 @@ impl Rule {
                 other.source.is_some_and(|inner_subnet| outer_subnet.contains(&inner_subnet))
             })
             && (self.destination.is_none() || self.destination == other.destination)
-    }
-}
-
-/// A condition on a packet's source or destination.
-#[derive(Debug, Clone, Default)]
-pub(super) enum Addresses {
-    #[default]
-    Any,
-    In(Vec<IpNet>),
-    NotIn(Vec<IpNet>),
-}
-
-impl Addresses {
-    fn contains(&self, subnet: IpNet) -> bool {
-        match self {
-            Self::Any => true,
-            Self::In(subnets) => subnets.iter().any(|listed_subnet| listed_subnet.contains(&subnet)),
-            Self::NotIn(subnets) => {
-                !subnets.iter().any(|listed_subnet| listed_subnet.contains(&subnet) || subnet.contains(listed_subnet))
-            }
-        }
     }
 }
 
@@ -105,6 +100,7 @@ pub(super) struct Entry {
     pub ports: Option<RangeInclusive<u16>>,
     pub source: Addresses,
     pub destination: Addresses,
+    pub rate: Option<Rate>,
 }
 
 impl Entry {
@@ -129,6 +125,8 @@ pub(super) struct Zones {
     pub by_source: Vec<(IpNet, String)>,
     pub by_interface: BTreeMap<String, String>,
     pub default: String,
+    /// The zones whose target is `DROP` or `REJECT`.
+    pub closed: BTreeSet<String>,
 }
 
 /// A firewall's input rules. The first match counts, and traffic without one is refused.
@@ -157,6 +155,7 @@ impl Ruleset {
             firewall: self.firewall,
             scope: self.scope_of(flow).to_owned(),
             port: flow.port,
+            last_port: None,
             source: (!flow.is_from_anyone()).then_some(flow.source),
             destination: flow.is_from_anyone().then_some(flow.destination),
         }

@@ -59,7 +59,7 @@ fn texts(rules: &[Rule]) -> Vec<String> {
 }
 
 fn open_port(port: Port) -> Rule {
-    Rule { firewall: Firewall::Ufw, scope: String::new(), port, source: None, destination: None }
+    Rule { firewall: Firewall::Ufw, scope: String::new(), port, last_port: None, source: None, destination: None }
 }
 
 #[test]
@@ -123,6 +123,7 @@ fn firewalld_zone_is_selected_by_source_before_interface() {
         by_source: vec![(parse_subnet("fd00:2::/64").unwrap(), "work".into())],
         by_interface: [("eth1".into(), "internal".into())].into(),
         default: "public".into(),
+        ..Zones::default()
     };
     let ruleset = Ruleset { firewall: Firewall::Firewalld, zones: Some(zones), entries: Vec::new() };
     let mut rules = plan(&ruleset, &manager("fd00:1::1/64", &["fd00:1::2", "fd00:2::2", "fd00:3::2"]).1, &[], None).add;
@@ -143,6 +144,29 @@ fn firewall_check_reports_denied_ports_and_exposed_vxlan() {
     assert_eq!(check("allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in_eth1"), "");
     assert_eq!(check("reject tcp 80,7000:8000 0.0.0.0/0 any 10.0.0.2 in"), "ufw closes 7946/tcp to 10.0.0.2");
     assert!(check("allow any 4789 0.0.0.0/0 any 0.0.0.0/0 in").starts_with("ufw opens 4789/udp to everyone"));
+}
+
+#[test]
+fn published_port_is_opened_unless_a_rule_admits_somebody_or_denies_everybody() {
+    let ports = [5432, 5433]
+        .into_iter()
+        .chain(9000..9010)
+        .map(|port| (super::ANY_ADDRESS, port, skep_net::PortProtocol::Tcp))
+        .collect();
+    let decide = |tuple: &str| {
+        let ruleset = ufw_with(&[tuple], &[]);
+        (ruleset.openings(&ports).len(), ruleset.restriction((skep_net::PortProtocol::Tcp, 5432), true).is_some())
+    };
+    assert_eq!(decide("allow tcp 22 0.0.0.0/0 any 0.0.0.0/0 in"), (3, false), "a long run of ports is one rule");
+    assert_eq!(decide("deny any any 0.0.0.0/0 any 192.0.2.9 in"), (3, false));
+    assert_eq!(decide("deny tcp 5432 0.0.0.0/0 any 192.0.2.9 in"), (3, true));
+    assert_eq!(decide("deny udp 5432 0.0.0.0/0 any 0.0.0.0/0 in"), (3, false));
+    assert_eq!(decide("deny any 5432 0.0.0.0/0 any 0.0.0.0/0 in"), (2, true));
+    assert_eq!(decide("allow tcp 80,5432 0.0.0.0/0 any 10.0.0.0/8 in"), (2, true));
+    assert_eq!(decide("allow tcp 5432 0.0.0.0/0 any 0.0.0.0/0 in_eth1"), (2, true));
+    assert_eq!(decide("allow tcp 5432 0.0.0.0/0 any 0.0.0.0/0 in_lo"), (3, false));
+    assert_eq!(decide("limit tcp 5432 0.0.0.0/0 any 0.0.0.0/0 in"), (2, true));
+    assert_eq!(decide("allow tcp 5432 0.0.0.0/0 any 0.0.0.0/0 in"), (2, false));
 }
 
 #[test]

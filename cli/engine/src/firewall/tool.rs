@@ -14,14 +14,14 @@ use crate::error::{Error, Result};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const TIMEOUT: Duration = Duration::from_secs(120);
-const OUTPUT_BYTES_MAX: u64 = 4096;
+const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) fn is_installed(program: &str) -> bool {
     PATH.split(':').any(|directory| Path::new(directory).join(program).is_file())
 }
 
-/// Runs a program and returns the beginning of its output. Fails if the program fails.
-pub(super) fn run(program: &str, arguments: &[&str]) -> Result<String> {
+/// Runs a program and returns its output. Fails if the program fails.
+pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<String> {
     let failure_reason = match run_with_timeout(program, arguments) {
         Ok((Some(status), output)) if status.success() => return Ok(output),
         Ok((Some(status), output)) => format!("{output} ({status})"),

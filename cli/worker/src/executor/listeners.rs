@@ -22,13 +22,16 @@ const MAX_UDP_SERVER_PORT: u16 = 1023;
 const MAX_REPORTED_PORTS: usize = 200;
 
 /// Reserves the routing mesh's ports. A port on which a process listens for remote clients is left to that process and removed from the
-/// desired network state, `intent`. Returns the ports of processes that listen only on loopback, which now get no traffic.
-pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) -> BTreeSet<Port> {
+/// desired network state, `intent`. A process that listens only on loopback keeps the connections to loopback.
+pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeIntent) {
     let previous_intent = {
         let mut network_state = executor.lock_networks();
         // If a host process occupied a published port last time, ignore the previous state so that all ports are reserved again. That
         // process may have exited since.
-        network_state.reserved_intent.replace(intent.clone()).filter(|_| network_state.listened.is_empty())
+        network_state
+            .reserved_intent
+            .replace(intent.clone())
+            .filter(|_| network_state.listened.is_empty() && !network_state.has_loopback_ports)
     };
     let ports_in_use = reserve_changed_ports(&mut executor.lock_mesh_ports(), intent, previous_intent.as_ref());
     // Find the busy ports that a service publishes on a loopback address. For these, even a host process that listens only on loopback is a
@@ -46,12 +49,13 @@ pub(super) fn reserve_mesh_ports(executor: &ExecutorState, intent: &mut NodeInte
             is_listened_on(*port, *protocol, on_loopback.contains(protocol_and_port))
         });
     remove_conflicting_ports(intent, &conflicting_ports);
+    executor.lock_networks().has_loopback_ports = !loopback_only_ports.is_empty();
+    intent.loopback_ports = loopback_only_ports.into_iter().collect();
     let previous_ports = std::mem::replace(&mut executor.lock_networks().listened, conflicting_ports.clone());
     for (protocol, port) in conflicting_ports.difference(&previous_ports) {
         tracing::warn!(port, %protocol, "a process on this node already listens on a published port; the service is \
                          not reachable there");
     }
-    loopback_only_ports
 }
 
 /// Reserves the routing mesh's ports, and returns those that are already in use. If `intent` differs from `previous_intent` but has the

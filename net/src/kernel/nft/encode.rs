@@ -8,6 +8,7 @@ use skep_common::PortProtocol;
 use crate::kernel::netlink::Message;
 use crate::kernel::netlink::wire::{Attribute, Attributes};
 use crate::kernel::netlink::wire::{NLM_F_APPEND, NLM_F_CREATE};
+use crate::model::gate::Rate;
 use crate::model::ruleset::{
     Base, Chain, Data, Expression, IdleTimeout, Key, Map, Rule, TRANSPORT_HEADER, Value, Verdict, dnat_port_register,
 };
@@ -93,6 +94,13 @@ const HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
 const NFT_SET_ANONYMOUS: u32 = 0x1;
 const NFT_SET_CONSTANT: u32 = 0x2;
 const NFT_SET_MAP: u32 = 0x8;
+const NFT_SET_TIMEOUT: u32 = 0x10;
+const NFT_SET_EVAL: u32 = 0x20;
+const NFT_DYNSET_OP_UPDATE: u32 = 1;
+/// The number of clients whose rate one rule tracks. Further ones count as above it.
+const RATE_KEYS_MAX: u32 = 65535;
+/// The connections that may come at once, as in `ufw limit` and by default in nftables.
+const RATE_BURST: u32 = 5;
 /// The name template for anonymous maps, which the kernel numbers. Each belongs to the one rule that uses it.
 const ANONYMOUS: &str = "__map%d";
 const NFT_DATA_VERDICT_TYPE: u32 = 0xffff_ff00;
@@ -272,7 +280,7 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
     };
     let type_id = map.key.iter().fold(0, |type_id, key| type_id << 6 | key_type_and_length(*key).0);
     let data = match map.data {
-        Data::None => None,
+        Data::None | Data::Rate => None,
         Data::Address => Some((7, 4)),
         Data::Ipv6Address => Some((8, 16)),
         Data::AddressAndPort => Some((7 << 6 | 13, 8)),
@@ -282,7 +290,11 @@ pub(super) fn add_map(table: &str, map: &Map, id: u32) -> Message {
         Data::Verdict => Some((NFT_DATA_VERDICT_TYPE, 0)),
     };
     let mut request = new_nft_message(NFT_MSG_NEWSET, NLM_F_CREATE);
-    let anonymous_flags = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
+    let mut anonymous_flags = if map.is_anonymous() { NFT_SET_ANONYMOUS | NFT_SET_CONSTANT } else { 0 };
+    if map.data == Data::Rate {
+        anonymous_flags = NFT_SET_ANONYMOUS | NFT_SET_TIMEOUT | NFT_SET_EVAL;
+        request.put_nested(9, |description| description.u32_be_attribute(1, RATE_KEYS_MAX));
+    }
     request.string_attribute(1, table);
     request.string_attribute(2, kernel_map_name(map));
     request.u32_be_attribute(3, anonymous_flags | if data.is_some() { NFT_SET_MAP } else { 0 });
@@ -391,6 +403,8 @@ fn expression_name(expression: &Expression) -> &'static str {
         Expression::Payload { .. } | Expression::SetPort { .. } => "payload",
         Expression::Compare { .. } => "cmp",
         Expression::Mask { .. } => "bitwise",
+        Expression::InPortRange(_) => "range",
+        Expression::WithinRate { .. } => "dynset",
         Expression::Immediate { .. } | Expression::Verdict(_) => "immediate",
         Expression::NumberGenerator { .. } => "numgen",
         Expression::Hash { .. } => "hash",
@@ -453,6 +467,14 @@ fn put_expression(data: &mut Message, expression: &Expression, maps: &[Map]) {
             data.u32_be_attribute(2, u32::from(!must_equal));
             data.put_nested(3, |nested_attribute| nested_attribute.put_bytes(NFTA_DATA_VALUE, value));
         }
+        Expression::InPortRange(ports) => {
+            data.u32_be_attribute(1, FIRST_WORD);
+            data.u32_be_attribute(2, 0);
+            for (attribute_type, port) in [(3, ports.start()), (4, ports.end())] {
+                data.put_nested(attribute_type, |bound| bound.put_bytes(NFTA_DATA_VALUE, &port.to_be_bytes()));
+            }
+        }
+        Expression::WithinRate { set, rate } => put_rate_expression(data, set, *rate, maps),
         Expression::Mask { mask } => {
             data.u32_be_attribute(1, FIRST_WORD);
             data.u32_be_attribute(2, FIRST_WORD);
@@ -516,6 +538,24 @@ fn put_lookup_expression(data: &mut Message, set_name: &str, destination_registe
     if let Some((id, _)) = numbered_map {
         data.u32_be_attribute(4, id);
     }
+}
+
+/// Encodes `update @SET { KEY timeout PERIOD limit rate COUNT/PERIOD }`.
+fn put_rate_expression(data: &mut Message, set_name: &str, rate: Rate, maps: &[Map]) {
+    let set_id = (1..).zip(maps).find(|(_, map)| map.name == set_name).map_or(0, |(id, _)| id);
+    data.string_attribute(1, ANONYMOUS);
+    for (attribute_type, value) in [(2, set_id), (3, NFT_DYNSET_OP_UPDATE), (4, FIRST_WORD)] {
+        data.u32_be_attribute(attribute_type, value);
+    }
+    data.put_bytes(6, &(u64::from(rate.seconds) * 1000).to_be_bytes());
+    data.put_nested(7, |expression| {
+        expression.string_attribute(NFTA_EXPR_NAME, "limit");
+        expression.put_nested(NFTA_EXPR_DATA, |limit| {
+            limit.put_bytes(1, &u64::from(rate.count).to_be_bytes());
+            limit.put_bytes(2, &u64::from(rate.seconds).to_be_bytes());
+            limit.u32_be_attribute(3, RATE_BURST);
+        });
+    });
 }
 
 /// Encodes NAT to the address starting at register 0, with the port in another register.

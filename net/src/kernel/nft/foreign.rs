@@ -140,10 +140,25 @@ pub(crate) fn links_absent_from_table<'a>(
     table: &str,
     links: &'a [String],
 ) -> io::Result<Vec<&'a str>> {
+    let Some(rules) = dump_rules(socket, table)? else { return Ok(Vec::new()) };
+    let appears_in_rules = |interface_name: &&str| {
+        let name = ruleset::link_key(interface_name);
+        rules.iter().any(|rule| rule.windows(name.len()).any(|octets| octets == name))
+    };
+    Ok(links.iter().map(String::as_str).filter(|interface_name| !appears_in_rules(interface_name)).collect())
+}
+
+/// The handles of the rules of this `inet` table, if it exists. A new rule gets a new one, until the table is created again.
+pub(crate) fn rule_handles(socket: &NetlinkSocket, table: &str) -> io::Result<Option<Vec<u8>>> {
+    let handle = |rule: &Vec<u8>| Some(Attributes::after_header(rule, HEADER).get(NFTA_RULE_HANDLE)?.payload.to_vec());
+    Ok(dump_rules(socket, table)?.map(|rules| rules.iter().filter_map(handle).flatten().collect()))
+}
+
+fn dump_rules(socket: &NetlinkSocket, table: &str) -> io::Result<Option<Vec<Vec<u8>>>> {
     let mut request = encode::message_of_family(encode::NFT_MSG_GETTABLE, INET);
     request.string_attribute(NFTA_TABLE_NAME, table);
     match socket.request_single_reply(request) {
-        Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(Vec::new()),
+        Err(failure) if errno(&failure) == Some(nix::libc::ENOENT) => return Ok(None),
         lookup_result => drop(lookup_result?),
     }
     let mut request = encode::message_of_family(encode::NFT_MSG_GETRULE, INET);
@@ -153,11 +168,7 @@ pub(crate) fn links_absent_from_table<'a>(
         attributes.get(NFTA_RULE_TABLE).is_some_and(|table_name| table_name.string_attribute() == table)
     };
     rules.retain(|payload| belongs_to_table(Attributes::after_header(payload, HEADER)));
-    let appears_in_rules = |interface_name: &&str| {
-        let name = ruleset::link_key(interface_name);
-        rules.iter().any(|rule| rule.windows(name.len()).any(|octets| octets == name))
-    };
-    Ok(links.iter().map(String::as_str).filter(|interface_name| !appears_in_rules(interface_name)).collect())
+    Ok(Some(rules))
 }
 
 /// Names of all tables, of every family, to recognise firewall managers by.

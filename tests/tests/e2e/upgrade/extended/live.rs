@@ -172,7 +172,10 @@ fn assert_guards_data(binaries: &Binaries, manager: &Node, node: &Node) {
 #[track_caller]
 fn assert_clients_are_informed(binaries: &Binaries, managers: &[&Node]) {
     for client in managers.iter().flat_map(|manager| binaries.clients(manager)) {
-        let opened = skep(&client, "service update -d --route-add edited.internal:80,compress edited");
+        let opened = skep(
+            &client,
+            "service update -d --route-rm edited.internal --route-add edited.internal:80,compress edited",
+        );
         assert_warns(&opened, &["edited.internal becomes open", "allow=203.0.113.0/24"]);
         skep(&client, &format!("service update -d --route-add {PROTECTED} edited")).ok();
         // No client can derive this reason from the error's text.

@@ -1,5 +1,7 @@
 //! The swarm's ports in real firewalld and ufw, on servers with systemd.
 
+mod published;
+
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -62,7 +64,7 @@ fn firewall_opens_swarm_ports_only_to_nodes_and_only_while_in_swarm() {
     let [first, second] = &servers;
     let before = rules(&servers);
     assert!(!before.concat().contains("7946"), "the installer opens nothing: {before:?}");
-    first.sh("skep swarm init --data-path-port 4790; skep system check").ok();
+    first.sh("skep swarm init --data-path-port 4790 --encrypt=false; skep system check").ok();
     swarm::join(&first.node, &second.node, "worker").ok();
     second.sh("skep system check").ok();
     let open_ports = |server| [2377, 7946].map(|port| is_open_to_remote(&lab, server, port));
