@@ -66,6 +66,7 @@ pub(crate) fn to_stored_form(object: &mut Object) {
         Some(object::Object::Node(node)) => {
             details.node_condition = node.status.as_mut().and_then(|it| it.condition.take()).unwrap_or_default();
         }
+        Some(object::Object::Network(network)) => return network.is_encrypted_by_swarm = false,
         _ => return,
     }
     // A transaction that is proposed again has been converted before.

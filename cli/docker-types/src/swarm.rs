@@ -215,6 +215,9 @@ pub struct InitRequest {
     pub availability: String,
     pub default_addr_pool: Option<Vec<String>>,
     pub subnet_size: u32,
+    /// Whether to encrypt the overlays; by default, if a node has a public address. The Engine API has no such field.
+    #[serde(skip)]
+    pub encrypt: Option<bool>,
     #[serde(flatten, skip_deserializing)]
     pub advertised: Advertised,
     #[serde(flatten, skip_deserializing)]

@@ -103,7 +103,7 @@ pub(crate) struct Settings {
     /// Dispatcher heartbeat period (ns|us|ms|s|m|h) (default 5s)
     #[arg(long, value_name = "duration", value_parser = duration::parse_positive_nanoseconds)]
     pub dispatcher_heartbeat: Option<i64>,
-    /// Encrypt the ingress network, and by default each new overlay network
+    /// Encrypt the overlay networks (default: if a node has a public address)
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub encrypt: Option<bool>,
     /// Specifications of one or more certificate signing endpoints

@@ -193,6 +193,7 @@ impl Worker {
             keeps_source: message.keeps_source,
             underlay_mtu: message.underlay_mtu,
             untranslated: message.untranslated,
+            probes_esp: message.probes_esp,
             ..NetworkTables::default()
         };
         if self.cluster_settings != network_settings || self.network_keys != message.network_keys {

@@ -56,6 +56,10 @@ impl Reconciler for Allocator {
     fn decide(&mut self, view: &View, now_ns: i64, ids: IdSource<'_>) -> Decision {
         let mut decision = Decision::default();
         keys::rotate_network_keys(view, now_ns, ids, &mut decision);
+        if view.awaits_encryption() && view.encryption_obstacle().is_none() {
+            decision.changes.push(view.switch_to_encryption());
+            return decision;
+        }
         let networks = networks::allocate_subnets_and_vnis(view, &mut decision);
         let (ingress_id, all_node_networks) =
             (networks::ingress_network(&networks), networks::networks_on_all_nodes(&networks));

@@ -148,7 +148,7 @@ pub(super) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest)
     let mut spec = NetworkSpec::from(requested_spec);
     network_spec::check_network(view, &mut spec)?;
     let mut network = Network { id: id.into(), spec, ..Network::default() };
-    super::encryption::apply_default(view, &mut network);
+    view.apply_encryption_default(&mut network);
     Ok(network)
 }
 

@@ -145,6 +145,7 @@ impl SessionSnapshot {
             network_keys: if self.encrypts { settings.network_keys } else { Vec::new() },
             is_usage_watched: self.is_usage_watched,
             is_alone: settings.is_alone,
+            probes_esp: settings.probes_esp,
         }
     }
 }

@@ -163,6 +163,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) untranslated: bool,
     /// Whether the swarm has a single node.
     pub(crate) is_alone: bool,
+    /// Whether the nodes are to test ESP with their peers.
+    pub(crate) probes_esp: bool,
     /// The keys of encrypted overlays, for the nodes that are on one.
     pub(crate) network_keys: Vec<NetworkKey>,
 }
@@ -186,6 +188,7 @@ impl ClusterSettings {
             underlay_mtu: underlay_mtu.unwrap_or(0),
             untranslated: view.nodes().values().all(|node| !is_behind_nat(node)),
             is_alone: view.nodes().values().nth(1).is_none(),
+            probes_esp: view.probes_esp(),
             network_keys: cluster.map(|cluster| cluster.network_keys.clone()).unwrap_or_default(),
         }
     }
@@ -372,7 +375,8 @@ impl Directory {
         };
         let data_path_settings = |view: &View, id: &NodeId| {
             let node = view.nodes().get(id)?;
-            Some((requires_source_nat(node), node.description.as_ref().map(|description| description.underlay_mtu)))
+            let mtu = node.description.as_ref().map(|description| description.underlay_mtu);
+            Some((requires_source_nat(node), mtu, node.data_path().filter(|_| !node.has_left()).map(str::to_owned)))
         };
         let paths_changed = changed_objects
             .nodes
@@ -384,7 +388,9 @@ impl Directory {
         include_tasks_of_rerouted_services(&previous_view, &view, &mut changed_objects);
         nodes.extend(self.update_proxy_table(&changed_objects));
         nodes.extend(nodes_attached_to(&self.tables.update_tables(&previous_view, &changed_objects)));
-        if changed_objects.cluster || managers_changed || paths_changed {
+        let may_change_probe = changed_objects.volumes || !changed_objects.networks.is_empty();
+        let probe_changed = may_change_probe && view.probes_esp() != self.tables.common.probes_esp;
+        if changed_objects.cluster || managers_changed || paths_changed || probe_changed {
             let settings = ClusterSettings::new(&view);
             if *self.tables.common != settings {
                 self.tables.common = Arc::new(settings);

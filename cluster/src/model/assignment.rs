@@ -113,6 +113,8 @@ pub struct NetworkTables {
     pub underlay_mtu: u32,
     /// No node is behind NAT: each has the address by which the others know it.
     pub untranslated: bool,
+    /// The node is to test ESP with its peers. This is not stored.
+    pub probes_esp: bool,
     /// Networks that have a task, a container or (ingress) a published port here.
     pub networks: Vec<AssignedNetwork>,
     /// All endpoints on the networks assigned to the node. Unchanged entries are shared with the previous tables.

@@ -47,6 +47,8 @@ pub struct Network {
     pub pending_delete: bool,
     /// Why allocation failed; "" if it succeeded.
     pub allocation_error: String,
+    /// Whether the option `encrypted` comes from the swarm's setting.
+    pub is_encrypted_by_swarm: bool,
 }
 
 /// The driver option that encrypts an overlay's traffic between nodes.

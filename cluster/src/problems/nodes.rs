@@ -9,7 +9,7 @@ use skep_common::human;
 use super::{Context, Evaluation, Kind, Object, describe_duration, list_names};
 use crate::api::{FilesystemUsage, NodeHealth};
 use crate::ca::longest_certificate_validity;
-use crate::model::{DATA_PATH_PORT_DEFAULT, ENCRYPTED, Node, NodeAvailability, NodeState, has_public_address};
+use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
 
 /// A node pings its peers every ten seconds, and reports the result with its next heartbeat.
 const TUNNEL_GRACE_NS: i64 = 25 * SECOND_NS;
@@ -62,26 +62,13 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Reports the overlays that are unencrypted without the user having said so.
+/// Reports that traffic between nodes should be encrypted, and why it is not.
 fn check_encryption(context: Context<'_>, evaluation: &mut Evaluation) {
-    let is_public = |node: &Node| node.data_path().is_some_and(has_public_address);
-    if !context.members().any(is_public) {
-        return;
-    }
-    let networks = context.view.networks().values().filter(|network| {
-        let nodes = || context.view.nodes_of_network(&network.id).filter(|node| !node.has_left());
-        !network.spec.driver_options.contains_key(ENCRYPTED)
-            && nodes().nth(1).is_some()
-            && nodes().any(|node| is_public(node))
-    });
-    let names = Vec::from_iter(networks.map(|network| network.name()));
-    if !names.is_empty() {
-        let cause = format!(
-            "nodes have public addresses, and the traffic of {} between them is not encrypted",
-            list_names(names)
-        );
-        let remedy = "run `skep swarm update --encrypt`, and create the other networks again; if the path is private, use \
-                      `--encrypt=false` and `--opt encrypted=false`";
+    let is_exposed = context.members().nth(1).is_some() && context.view.awaits_encryption();
+    if let Some(obstacle) = is_exposed.then(|| context.view.encryption_obstacle()).flatten() {
+        let cause = format!("the traffic between the nodes is not encrypted: {obstacle}");
+        let remedy = "resolve that, and the swarm switches by itself; if the path is private, run `skep swarm update \
+                      --encrypt=false`";
         evaluation.add(Kind::Unencrypted, Object::swarm(), cause, remedy);
     }
 }

@@ -1,6 +1,7 @@
 //! Kernel interfaces: netlink, nftables, IPVS, XFRM, namespaces and sysctls.
 
 pub(crate) mod descriptors;
+pub(crate) mod esp_probe;
 pub(crate) mod host_links;
 pub(crate) mod idle_bridge;
 pub(crate) mod ipvs;

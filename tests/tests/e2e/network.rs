@@ -1,5 +1,6 @@
 //! Networking between nodes: overlays, virtual IPs, DNS and the routing mesh.
 
+mod encryption;
 mod references;
 mod standalone;
 
@@ -505,6 +506,16 @@ fn routing_mesh_does_not_take_over_ports_of_host_processes() {
     assert!(swarm::fetch(two, one, 8080, "/").unwrap().contains(&welcome("latest")));
     drop(program);
     wait_mesh(&lab, 8080, &welcome("latest"));
+
+    // A program that listens only on loopback keeps that, and the service gets the rest.
+    let local = two.namespace.inside(|| Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 8081))?)).unwrap();
+    local.set_nonblocking(true).unwrap();
+    one.skep(&["service", "update", "--publish-add", "8081:80", "web"]).ok();
+    wait_mesh(&lab, 8081, &welcome("latest"));
+    let _client = two.namespace.inside(|| Ok(TcpStream::connect((Ipv4Addr::LOCALHOST, 8081))?)).unwrap();
+    wait_until(Duration::from_secs(10), "the program to hear its client", || {
+        local.accept().map_err(|it| it.to_string())
+    });
     one.skep(&["service", "rm", "web"]).ok();
 }
 
@@ -537,56 +548,6 @@ fn mesh_packets(lab: &Lab) -> (bool, bool) {
     // tcpdump prints a sequence number for each TCP segment that it can read.
     println!("{}", Vec::from_iter(captured.lines().take(20)).join("\n"));
     (captured.contains("ESP("), captured.contains("], seq "))
-}
-
-#[test]
-fn swarm_update_encrypt_covers_the_running_mesh_and_new_overlays() {
-    let lab = Lab::new(2).unwrap();
-    let one = lab.node(1);
-    let run = |line: &str| one.skep(&Vec::from_iter(line.split(' ')));
-    if !seals(one) {
-        assert!(std::env::var_os(IN_VM).is_none(), "the virtual machine's kernel does IPsec");
-        swarm::form(&lab, 1);
-        run("swarm update --encrypt").fails_saying(1, &["kernel lacks IPsec"]);
-        assert!(!run("network inspect ingress").ok().contains("encrypted"));
-        return;
-    }
-    swarm::form(&lab, 1);
-    run("network create -d overlay old").ok();
-    start_large_file_server(one);
-    let tasks = run("service ps -q web").ok();
-    let packets = || mesh_packets(&lab);
-    assert_eq!(packets(), (false, true));
-    let update = run("swarm update --encrypt");
-    assert!(update.code == 0 && update.stderr.contains("network old stays unencrypted"), "{update}");
-    assert_eq!(packets(), (true, false));
-    assert_eq!(run("service ps -q web").ok(), tasks);
-    run("network create -d overlay new").ok();
-    assert!(run("network inspect new").ok().contains("\"encrypted\": \"\""));
-    run("swarm update --encrypt=false").ok();
-    wait_until(Duration::from_secs(60), "plain text", || {
-        (packets() == (false, true)).then_some(()).ok_or(String::new())
-    });
-}
-
-#[test]
-fn swarm_init_encrypt_covers_the_mesh_and_overlays_of_nodes_that_join() {
-    let lab = Lab::new(2).unwrap();
-    let (one, two) = (lab.node(1), lab.node(2));
-    let run = |line: &str| one.skep(&Vec::from_iter(line.split(' ')));
-    let init = run(&format!("swarm init --encrypt --advertise-addr {}", one.address));
-    if !seals(one) {
-        assert!(std::env::var_os(IN_VM).is_none(), "the virtual machine's kernel does IPsec");
-        init.fails_saying(1, &["kernel lacks IPsec"]);
-        assert_eq!(run("info --format {{.Swarm.LocalNodeState}}").ok().trim(), "inactive");
-        return;
-    }
-    init.ok();
-    swarm::join(one, two, "worker").ok();
-    run("network create -d overlay new").ok();
-    assert!(run("network inspect new").ok().contains("\"encrypted\": \"\""));
-    start_large_file_server(one);
-    assert_eq!(mesh_packets(&lab), (true, false));
 }
 
 #[test]

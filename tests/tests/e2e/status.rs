@@ -237,7 +237,7 @@ fn commands_and_flags_in_status_remedies_exist() {
         let path: Vec<&str> = tokens().take_while(|token| token.starts_with(char::is_lowercase)).collect();
         let help = program::run(Command::new(skep::binary().unwrap()).args(&path).arg("--help")).unwrap().ok();
         assert!(help.contains(&format!("skep {}", path.join(" "))), "{command}");
-        for flag in tokens().filter(|token| token.starts_with("--")) {
+        for flag in tokens().filter(|token| token.starts_with("--")).filter_map(|token| token.split('=').next()) {
             assert!(help.split([' ', '[']).any(|token| token == flag), "{command}: {flag}");
         }
     }

@@ -37,6 +37,8 @@ pub struct ConnectivityReport {
     pub problems: Vec<Finding>,
     /// Minor problems, and checks that could not be run.
     pub warnings: Vec<Finding>,
+    /// Whether one of the problems is that traffic should be encrypted and is not.
+    pub(crate) is_plain_text: bool,
 }
 
 impl ConnectivityReport {

@@ -97,6 +97,15 @@ impl Engine {
                 [node_addresses.listen.to_string(), node_addresses.advertise.to_string(), node_addresses.data_path]
             }
         };
+        let own_address = non_empty(&data_path_addr).or(advertise_addr.split(':').next()).unwrap_or_default();
+        let is_public = !self.is_in_swarm() && skep_cluster::model::has_public_address(own_address);
+        let encryption = request.encrypt.or(is_public.then_some(true));
+        if encryption == Some(true) {
+            let remedy = format!(
+                "cannot encrypt the traffic of {own_address} (`skep swarm init --encrypt=false` sends plain text)"
+            );
+            self.check_encryption_support().await.map_err(|error| error.because(remedy))?;
+        }
         self.store_advertised_settings(&request.advertised)?;
         let external_cas = root::to_proto_external_cas(ca_config.external_cas.as_deref().unwrap_or_default(), None)?;
         let autolock = request.auto_lock_managers || request.spec.encryption_config.auto_lock_managers;
@@ -132,6 +141,10 @@ impl Engine {
                     Error::new(error.kind(), format!("{message}: {error}"))
                 })?;
             }
+        }
+        if let Some(is_on) = encryption {
+            let remedy = "the swarm exists, but lacks its setting --encrypt: set it with `skep swarm update`";
+            self.swarm().await?.set_encryption(is_on).await.map_err(|error| error.because(remedy))?;
         }
         self.wait_for_first_heartbeat(&new_swarm.node_id).await;
         Ok(new_swarm)
@@ -172,10 +185,26 @@ impl Engine {
             self.wait_for_firewall().await;
         }
         let Some(timeout) = timeout.filter(|_| joined_or_joining) else {
-            return Ok(ConnectivityReport { role: join_result?, problems: Vec::new(), warnings: Vec::new() });
+            return Ok(ConnectivityReport {
+                role: join_result?,
+                problems: Vec::new(),
+                warnings: Vec::new(),
+                is_plain_text: false,
+            });
         };
         match self.check_connectivity(timeout).await {
             Ok(connectivity_report) if connectivity_report.problems.is_empty() => Ok(connectivity_report),
+            // It would work, and get tasks. A manager stays, because its leaving could cost the quorum.
+            Ok(report) if report.is_plain_text && report.role == Role::Worker => {
+                self.swarm_leave(false, program).await?;
+                let problems = report.format_problems();
+                Err(Error::new(
+                    ErrorKind::Unavailable,
+                    format!(
+                        "This node has left the swarm again. Remove its entry on a manager with `skep node rm`.\n{problems}"
+                    ),
+                ))
+            }
             Ok(connectivity_report) => {
                 Err(failed_check_error(connectivity_report.role, &connectivity_report.format_problems()))
             }

@@ -56,9 +56,6 @@ pub(super) fn join_swarm(node: &Node, args: Join) -> Result<i32> {
     })?;
     print_warnings(&connectivity_report.warnings);
     print_warnings(&engine.diagnose_firewall());
-    if let Some(warning) = context::block_on(async { Ok(engine.plain_text_warning().await) })? {
-        eprintln!("WARNING: {warning}");
-    }
     output::print_line(format!("This node joined a swarm as a {}.", connectivity_report.role.word()))?;
     Ok(0)
 }

@@ -78,6 +78,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         availability: args.availability.clone().unwrap_or_default(),
         default_addr_pool: Some(args.default_addr_pool.iter().map(ToString::to_string).collect()),
         subnet_size: args.default_addr_pool_mask_length,
+        encrypt: args.settings.encrypt,
         advertised: args.advertised.parse_labels_and_resources().map_err(|error| anyhow!(error))?,
         ..InitRequest::default()
     };
@@ -85,9 +86,6 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
     let options = proxy::initial_proxy_options(&args.settings.proxy)?;
     if is_recovery {
         warn_ignored_flags(args);
-    }
-    if args.settings.encrypt == Some(true) {
-        node.engine().check_encryption_support()?;
     }
     let agent_settings = agent_launch_settings(node)?;
     let init_result = context::block_on(async { Ok(node.engine().swarm_init(&request, &agent_settings).await?) })?;
@@ -102,16 +100,7 @@ fn init_swarm(node: &Node, args: &Init) -> Result<i32> {
         context::block_on(async { Ok(apply_proxy_options.await?) })
             .context("the swarm exists, but lacks its settings for fronts: set them with `skep swarm update`")?;
     }
-    set_encryption(node, &args.settings)
-        .context("the swarm exists, but lacks --encrypt: set it with `skep swarm update`")?;
     Ok(status)
-}
-
-fn set_encryption(node: &Node, settings: &Settings) -> Result<()> {
-    let Some(is_on) = settings.encrypt else { return Ok(()) };
-    let warnings = context::block_on(async { Ok(node.engine().swarm().await?.set_encryption(is_on).await?) })?;
-    warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    Ok(())
 }
 
 /// Warns of flags that `--force-new-cluster` ignores. They are not errors: after losing quorum, users may repeat the
@@ -192,9 +181,11 @@ fn update_swarm(node: &Node, args: &Update) -> Result<i32> {
     };
     swarm_change.check()?;
     let options = proxy::proxy_options_from_flags(&args.settings.proxy);
-    set_encryption(node, &args.settings)?;
     let new_key = context::block_on(async {
         let swarm = node.engine().swarm().await?;
+        if let Some(is_on) = args.settings.encrypt {
+            swarm.set_encryption(is_on).await?;
+        }
         let changed = swarm.change(swarm_change, options).await?;
         changed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
         Ok(changed.unlock_key)

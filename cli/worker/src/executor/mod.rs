@@ -150,8 +150,13 @@ struct Networks {
     clashing: BTreeSet<u32>,
     /// VXLAN IDs that were reported to the managers as taken.
     taken_vnis: BTreeSet<u32>,
+    /// This node's address, while the managers ask for a probe of ESP, and that probe.
+    probe_address: Option<std::net::Ipv4Addr>,
+    esp_probe: Option<skep_net::EspProbe>,
     /// The desired network state for which the routing mesh's ports were last reserved.
     reserved_intent: Option<NodeIntent>,
+    /// Whether a host process listens on a published port at a loopback address.
+    has_loopback_ports: bool,
     /// Published ports that are left to host processes.
     listened: BTreeSet<listeners::Port>,
     /// Published ports that are left to standalone containers.

@@ -40,16 +40,12 @@ pub(super) fn configure_data_plane(
     }
     let (mut node_intent, mut rejected_networks) = build_node_intent(network, &mut executor.lock_endpoint_cache())?;
     rejected_networks.extend(reconcile_node_local_networks(executor.runtime.net(), &network_tables.networks));
-    let loopback_only_ports = listeners::reserve_mesh_ports(executor, &mut node_intent);
+    listeners::reserve_mesh_ports(executor, &mut node_intent);
     if executor.lock_networks().last_checked.is_none_or(|checked_at| checked_at.elapsed() > NAMESPACE_CHECK_INTERVAL) {
         executor.runtime.restore_namespaces();
         executor.lock_networks().last_checked = Some(Instant::now());
     }
     let report = executor.runtime.net().apply_node(&node_intent).map_err(from_net_error)?;
-    for (protocol, port) in loopback_only_ports.iter().filter(|_| report.operations > 0) {
-        tracing::warn!(port, %protocol, "a process on this node listens on a port that is forwarded to a service, \
-                         and will receive no traffic");
-    }
     let (mut failed_networks, mut errors, mut conflicting_vnis) = (HashMap::new(), Vec::new(), BTreeSet::new());
     for failure in report.failures {
         if let Error::VxlanIdentifierTaken { vni, .. } = failure.error {
@@ -98,6 +94,7 @@ pub(super) fn configure_data_plane(
             error: None,
             clashing: conflicting_vnis,
             displaced: displaced_ports,
+            probe_address: network_tables.probes_esp.then_some(node_intent.data_path_address),
             ..previous_state
         };
         failed_networks.into_iter().collect()
@@ -142,7 +139,31 @@ pub(super) fn build_network_report(executor: &ExecutorState) -> NetworkReport {
     let listening_ports = listeners::listening_ports_to_report(executor);
     let failures =
         executor.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
-    NetworkReport { listened: listening_ports, failures, proxy_error: executor.proxy.error() }
+    NetworkReport {
+        listened: listening_ports,
+        failures,
+        proxy_error: executor.proxy.error(),
+        esp_probe: probe_esp(executor),
+    }
+}
+
+/// Runs a round of the probe if the managers ask for one. Returns why this node cannot encrypt, which is empty if it can.
+fn probe_esp(executor: &ExecutorState) -> Option<String> {
+    let earlier_probe = executor.lock_networks().esp_probe.take();
+    let own_address = executor.lock_networks().probe_address?;
+    let peers = Vec::from_iter(executor.lock_endpoint_cache().tunnel_peers()?.into_iter().map(|(_, address)| address));
+    let mut probe = match earlier_probe.map_or_else(skep_net::EspProbe::open, Ok) {
+        Ok(probe) => probe,
+        Err(error) => return Some(format!("it cannot open a socket for ESP: {error}")),
+    };
+    let silent_peers = probe.exchange(own_address, &peers);
+    executor.lock_networks().esp_probe = Some(probe);
+    match executor.runtime.net().check_encryption_support("ingress") {
+        Err(_) => Some("its kernel lacks IPsec support".to_owned()),
+        Ok(()) => {
+            Some(silent_peers?.first().map(|peer| format!("no ESP packet arrives from {peer}")).unwrap_or_default())
+        }
+    }
 }
 
 /// Creates and removes this host's part of the swarm's non-overlay networks. Returns the reasons for those that failed.
@@ -453,6 +474,7 @@ mod tests {
                 data_path_port: 4790,
                 underlay_mtu: 1400,
                 untranslated: true,
+                probes_esp: false,
                 keeps_source: false,
                 networks: vec![AssignedNetwork {
                     id: "net1".into(),

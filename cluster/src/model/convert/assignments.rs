@@ -23,6 +23,7 @@ impl From<api::WorkerState> for NetworkTables {
             keeps_source: proto.keeps_source,
             underlay_mtu: proto.underlay_mtu,
             untranslated: proto.untranslated,
+            probes_esp: false,
             networks: proto.networks.into_iter().map(Into::into).collect(),
             endpoints: proto.endpoints.into_iter().map(NetworkEndpoint::from).collect(),
             services: proto.services.into_iter().map(NetworkService::from).collect(),

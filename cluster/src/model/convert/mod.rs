@@ -134,7 +134,7 @@ mirror! { Task {
 }}
 
 mirror! { NetworkSpec { plain: [driver driver_options internal attachable ingress ipam config_from ipv6_subnet], part: [annotations] } }
-mirror! { Network { plain: [id ipam vni pending_delete allocation_error], part: [meta spec] } }
+mirror! { Network { plain: [id ipam vni pending_delete allocation_error is_encrypted_by_swarm], part: [meta spec] } }
 mirror! { Blob { plain: [id template_driver versions version on_change], part: [meta annotations], kind: [kind] } }
 mirror! { Attachment {
     plain: [id network_id node_id container_id container_name aliases address allocation_error resting],
@@ -479,6 +479,7 @@ mod tests {
                 listened: vec![api::ListenedPort { protocol: 1, port: 53 }],
                 failures: [("n".into(), "no VXLAN".into())].into(),
                 proxy_error: "port in use".into(),
+                esp_probe: Some(String::new()),
             }),
         });
         check::<Network, _>(api::Network {
@@ -489,6 +490,7 @@ mod tests {
             vni: 4097,
             pending_delete: true,
             allocation_error: "none".into(),
+            is_encrypted_by_swarm: true,
         });
         check::<Cluster, _>(api::Cluster {
             id: "c".into(),

@@ -92,6 +92,10 @@ impl LeaderProbe {
             is_manager: node.role == NodeRole::Manager,
             is_reachable_voter: self.is_reachable_voter(node),
             unlock_version: view.cluster().map_or(0, |cluster| cluster.unlock_version),
+            encryption_obstacle: view
+                .awaits_encryption()
+                .then(|| view.encryption_obstacle().unwrap_or_else(|| "the swarm is switching".to_owned())),
+            is_encrypted: ingress_network.is_some_and(|network| network.is_encrypted()),
             ..ProbeCallerResponse::default()
         }
     }

@@ -33,7 +33,7 @@ const CASES: &[Case] = &[
     ("node-network b", "conntrack", |s| s.find("b", Kind::NodeNetwork, "", "conntrack is full"), HEALTHY),
     ("tunnel b", "large overlay packets", |s| ["a", "c"].into_iter().for_each(|id| s.find(id, Kind::Tunnel, "b", "large overlay packets are lost")), HEALTHY),
     ("tunnel a", "between a and b, c", |s| s.health("a").dead_tunnels = ["b", "c", "removed"].map(Into::into).into(), HEALTHY),
-    ("unencrypted swarm", "of ingress between", |s| { s.world.change_node("b", |it| it.data_path_addr = "203.0.113.1".into()); s.run(2) }, |s| s.world.change_node("b", |it| it.data_path_addr.clear())),
+    ("unencrypted swarm", "has not tested ESP", |s| { s.world.change_node("b", |it| it.data_path_addr = "203.0.113.1".into()); s.run(2) }, |s| s.world.change_node("b", |it| it.data_path_addr.clear())),
     ("disk b", "/data is 90% full", |s| s.health("b").disks[0].used_bytes = 99, HEALTHY),
     ("disk b", "100% of its inodes", |s| s.health("b").disks[0].used_inodes = 1, HEALTHY),
     ("disk b", "hangs", |s| s.health("b").disks[0].error = "hangs".into(), HEALTHY),

@@ -8,6 +8,7 @@ use skep_net::{Finding, TunnelState};
 
 use super::{ConnectivityReport, data_path_address};
 use crate::client::Role;
+use crate::swarm::encryption::ENCRYPTION_REMEDY;
 
 const NODE_PORT: &str = "7946/tcp";
 const SEE_AGENT: &str = "see `skep info` and the agent's log on this node";
@@ -46,6 +47,9 @@ impl Observation {
             problems.extend(inbound_problem);
             problems.extend(self.peer_problems(leader, self.receives_udp));
         }
+        problems.extend(probe_response.encryption_obstacle.iter().map(|obstacle| {
+            Finding::new(format!("the traffic between the nodes is not encrypted: {obstacle}"), ENCRYPTION_REMEDY)
+        }));
         let peer_findings: Vec<Vec<Finding>> =
             probe_response.others.iter().map(|peer| self.peer_problems(peer, None)).collect();
         let is_isolated_leader =
@@ -67,6 +71,7 @@ impl Observation {
             role: if probe_response.is_manager { Role::Manager } else { Role::Worker },
             problems,
             warnings,
+            is_plain_text: probe_response.encryption_obstacle.is_some(),
         }
     }
 
@@ -156,6 +161,11 @@ impl Observation {
                 "see `skep network doctor` here, and `skep network inspect ingress` on a manager".to_owned(),
             ),
             (Some(_), ..) => return None,
+        };
+        let remedy = if self.probe.is_encrypted {
+            format!("{remedy}; the tunnel is encrypted, so {ENCRYPTION_REMEDY}")
+        } else {
+            remedy
         };
         Some(Finding::new(format!("the tunnel to {name} does not work: {cause}"), remedy))
     }
