@@ -160,12 +160,15 @@ pub(crate) struct Remove {
 
 /// `backup resume`
 #[derive(Debug, Args)]
-#[command(override_usage = "[OPTIONS]")]
+#[command(override_usage = "[OPTIONS] [SERVICE...]")]
 pub(crate) struct Resume {
-    /// The original swarm still runs: write separate snapshots, and remove none of its snapshots
+    /// The services that a drill starts
+    #[arg(value_name = "SERVICE", conflicts_with = "replace_original")]
+    pub services: Vec<String>,
+    /// The original swarm still runs: start only the named services, write separate snapshots, and remove none of its snapshots
     #[arg(long)]
     pub drill: bool,
-    /// The original swarm is gone: continue its backups, and apply the retention to its snapshots
+    /// The original swarm is gone: start all services, continue its backups, and apply the retention to its snapshots
     #[arg(long)]
     pub replace_original: bool,
 }

@@ -120,12 +120,8 @@ fn put_target(node: &Node, args: &TargetSettings, replace_existing: bool) -> Res
                 .with_context(|| format!("backup target {} not found: see `skep backup target ls`", args.name))?;
         }
         let target = merge_target(args, stored_target)?;
-        let saves_state = target.swarm_snapshots.is_some();
         swarm.put_backup_target(target, replace_existing).await?;
         print_warning(args.url.as_deref().and_then(|url| own_disk_warning(node, url)));
-        if saves_state {
-            print_warning(swarm.swarm_backup_warning(&args.name).await?);
-        }
         Ok(())
     })?;
     output::print_line(&args.name)?;
@@ -165,10 +161,16 @@ fn resume_backups(node: &Node, args: &Resume) -> Result<i32> {
     if args.drill == args.replace_original {
         bail!("pass either --replace-original if the original swarm is gone, or --drill if it still runs");
     }
-    context::block_on(async { Ok(node.engine().swarm().await?.resume_backups(args.drill).await?) })?;
+    context::block_on(async {
+        Ok(node.engine().swarm().await?.resume_backups(args.drill, args.services.clone()).await?)
+    })?;
     output::print_line(match args.drill {
-        true => "Backups resumed as a drill. The original swarm's snapshots stay as they are.",
-        false => "Backups resumed. This swarm's retention now also applies to the original swarm's snapshots.",
+        true => {
+            "Resumed as a drill: only the services that you name start. The original swarm's snapshots stay as they are."
+        }
+        false => {
+            "Services and backups resumed. This swarm's retention now also applies to the original swarm's snapshots."
+        }
     })?;
     Ok(0)
 }

@@ -1,12 +1,15 @@
 //! The `BackupControl` gRPC service. It starts volume restores, repository checks and backup verifications, and lets the operator resume
 //! backups or accept the loss of a volume's data.
 
+use std::collections::BTreeSet;
+
 use prost::Message;
 use skep_common::ErrorKind;
 use tonic::{Request, Response, Status};
 
 use super::ControlService;
 use super::idempotency::IdempotencyKey;
+use super::refs::resolve_service;
 use super::spec::check_encoded_size;
 use super::volumes::{delegate_unary, resolve_current_node, resolve_operation};
 use crate::api::backup_control_server::BackupControl;
@@ -125,7 +128,16 @@ impl ControlService {
     async fn resume_backups(&self, request: ResumeBackupsRequest) -> Result<BackupRole, Error> {
         let new_writer_id = self.env.random.id();
         self.decide_and_commit(|view| {
-            Ok((Vec::from_iter(resume_writes(view, request.is_drill, new_writer_id.clone())?), ()))
+            let services = match request.is_drill {
+                true => request
+                    .services
+                    .iter()
+                    .map(|name| Ok(resolve_service(view, name)?.id.clone()))
+                    .collect::<Result<_, Error>>()?,
+                false => BTreeSet::from_iter(view.services().keys().cloned()),
+            };
+            let role = resume_writes(view, request.is_drill, new_writer_id.clone())?;
+            Ok((services.iter().filter_map(|id| view.end_inertia(id)).chain(role).collect(), ()))
         })
         .await?;
         Ok(backup_role(&*self.read_linearizable_view().await?))

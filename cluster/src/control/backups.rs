@@ -17,6 +17,7 @@ use crate::model::{Blob, Cluster, Mode, Schedule, ServiceSpec};
 use crate::store::{View, update};
 use crate::volumes::checks::doubt_saved_backups;
 use crate::volumes::requests::find_target;
+use crate::volumes::state_password::{Content, check_content, check_target};
 use crate::volumes::steps::{LEADER, repository_access};
 use crate::volumes::{check_backup_labels, remove_operation};
 
@@ -51,6 +52,7 @@ impl ControlService {
                 )));
             }
             repository_access(view, &backup_target)?;
+            check_target(view, &backup_target)?;
             let mut cluster = cluster_without_target(view, name)?;
             // Two targets must not share a URL, because a prune blocks concurrent backups only for its own target.
             if let Some(other_target) =
@@ -200,7 +202,7 @@ pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(
         if spec.no_volume_affinity && policy.consistency() == BackupConsistency::Stop {
             return backup_error("consistency stop needs volume affinity, which is turned off");
         }
-        find_target(view, &policy.target)?;
+        check_content(view, find_target(view, &policy.target)?, Content::Volumes)?;
         check_schedule(policy)?;
     }
     check_backup_labels(spec)

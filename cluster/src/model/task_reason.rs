@@ -31,6 +31,8 @@ task_reasons! {
     NoAddress "no-address",
     /// No node can run the task.
     NoSuitableNode "no-suitable-node",
+    /// The swarm was restored, and the service has not been resumed.
+    NotResumed "not-resumed",
     /// A volume's data is missing, outdated or on another node.
     DataUnavailable "data-unavailable",
     /// The task waits for a volume move, backup or restore.

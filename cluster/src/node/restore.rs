@@ -61,6 +61,7 @@ pub(super) async fn restore_swarm_from_backup(
     let actions = std::iter::once(action)
         .chain(distrust_saved_volumes(&view, now_ns))
         .chain(abort_saved_releases(&view, now_ns))
+        .chain(view.make_inert())
         .collect();
     let join_transaction = StoreTransaction { actions, time_ns: now_ns, ..StoreTransaction::default() };
     let apply_result = view.apply_transaction(&join_transaction, view.version() + 1);

@@ -206,6 +206,13 @@ impl<'a> SchedulingPass<'a> {
     fn place_group(&mut self, priority: SchedulingPriority, mut tasks: Vec<&'a Task>) -> Vec<&'a Task> {
         let view = self.data.view;
         let Some(first_task) = tasks.first() else { return Vec::new() };
+        if view.is_inert(&first_task.service_id) {
+            let text = "this swarm was restored: run `skep backup resume --replace-original`, or `skep backup resume --drill SERVICE`";
+            tasks.iter().for_each(|task| {
+                set_pending_reason(task, TaskReason::NotResumed, text, self.now_ns, &mut self.decision)
+            });
+            return Vec::new();
+        }
         let mut filter = Filter::new(first_task, &self.affinity_rules);
         let service = view.services().get(&first_task.service_id).map(AsRef::as_ref);
         let mut data_nodes = service.map(|service| self.data.choose(service)).unwrap_or_default();

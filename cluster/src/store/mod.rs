@@ -5,8 +5,10 @@ pub(crate) mod alerts;
 mod batch;
 mod change_log;
 mod debounce_bypass;
+mod encryption;
 mod events;
 mod groups;
+mod inert;
 #[cfg(any(test, feature = "sim"))]
 mod memory;
 mod names;

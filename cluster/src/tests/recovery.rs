@@ -135,6 +135,7 @@ async fn swarm_snapshot_restores_services_and_tokens_on_another_host() {
     let found = two.service("web").await.unwrap();
     assert_eq!((found.id, found.spec), (created.id, created.spec));
     assert_eq!(two.tokens().await, tokens, "who was invited still is");
+    two.client().await.resume_backups(crate::api::ResumeBackupsRequest::default()).await.unwrap();
     eventually("its tasks run there", || async { (two.host.running().len() == 2).then_some(()) }).await;
 }
 

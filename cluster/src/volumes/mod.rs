@@ -24,6 +24,7 @@ pub(crate) mod restore;
 pub(crate) mod role;
 mod schedule;
 mod sets;
+pub(crate) mod state_password;
 pub(crate) mod steps;
 mod tasks;
 pub(crate) mod verify;

@@ -7,6 +7,7 @@ use super::labels::EXCLUDE;
 use super::phases::stops_tasks;
 use super::role::write_refusal;
 use super::sets::{for_set, merged_policies, source_copies, unit_of_copy};
+use super::state_password::{Content, check_content};
 use crate::api::OperationPurpose::{Backup, Move, Restore};
 use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
 use crate::error::Error;
@@ -74,7 +75,15 @@ pub(crate) fn plan_operations(
         }
         VolumeOperationKind::SwarmBackup | VolumeOperationKind::Prune => vec![base_operation],
     };
-    operations.iter().try_for_each(|operation| check_operation(view, operation))?;
+    for operation in &operations {
+        check_operation(view, operation)?;
+        let content = match operation.kind() {
+            VolumeOperationKind::Backup => Content::Volumes,
+            VolumeOperationKind::SwarmBackup => Content::State,
+            _ => continue,
+        };
+        check_content(view, find_target(view, operation.target())?, content)?;
+    }
     Ok(operations)
 }
 

@@ -59,22 +59,29 @@ fn restored_or_rebuilt_swarm_does_not_remove_the_backups_of_the_original_swarm()
     let repository = deploy(production);
     write(production, "data", "orders");
     let original = back_up_keeping_one(production, production);
-    let saved = skep(production, "swarm snapshot save --target offsite");
+    skep(production, "swarm snapshot save --target offsite").fails_saying(1, &["a password of its own"]);
+    repository.register_for_state(production);
+    skep(production, "swarm snapshot save --target state").ok();
+    skep(production, "volume backup data --target state").fails_saying(1, &["a password of its own"]);
 
     let restored = repository.restore_swarm(drill);
     swarm::wait_status(drill, "node2", "Ready");
     skep(drill, &format!("{RESTORE} --node node2")).ok();
     assert_eq!(read(drill, "data"), "orders");
     let remove = format!("backup rm --force offsite {original}");
-    for line in [BACKUP, "swarm snapshot save --target offsite", "backup prune offsite", &remove] {
+    for line in [BACKUP, "swarm snapshot save --target state", "backup prune offsite", &remove] {
         skep(drill, line).fails_saying(1, &["backup resume"]);
     }
-    saved.fails_saying(0, &["WARNING", "offsite", "another password"]);
     restored.fails_saying(0, &["backup resume"]);
     for line in [PROBLEMS, "volume ps"] {
         wait_output(drill, line, "backup resume");
     }
     skep(drill, "backup resume --drill").ok();
+    wait_output(drill, "service ps --no-trunc db", "this swarm was restored");
+    assert_eq!(skep(drill, "ps -q").ok(), "");
+    skep(drill, "backup resume --drill nothing").fails_saying(1, &["nothing"]);
+    skep(drill, "backup resume --drill db").ok();
+    wait_output(drill, "ps --format {{.Names}}", "db.1.");
     write(drill, "data", "exercise");
     let [first, second] = [(); 2].map(|()| back_up_keeping_one(drill, drill));
     assert!(!skep(drill, "backup ls -q offsite").ok().contains(&first), "a drill's retention applies to the drill");
@@ -112,8 +119,13 @@ fn start_swarm_with_data(lab: &Lab) -> (&Node, Repository) {
 #[test]
 fn recovered_swarm_does_not_expire_pre_recovery_backups_until_backup_resume() {
     let lab = Lab::new(1).unwrap().patient();
-    let (node, _) = start_swarm_with_data(&lab);
-    let state_origin = || field(node, &skep(node, "swarm snapshot save --target offsite").ok(), "Origin");
+    let (node, repository) = start_swarm_with_data(&lab);
+    repository.register_for_state(node);
+    let state_origin = || {
+        let snapshot = skep(node, "swarm snapshot save --target state").ok();
+        let rows = skep(node, "backup ls state --format {{.ID}}{{.Origin}}").ok();
+        rows.lines().find_map(|row| row.strip_prefix(&snapshot)).unwrap().to_owned()
+    };
     let count = || skep(node, "backup ls offsite --format {{.Volume}}").ok().matches("data").count();
     back_up_keeping_one(node, node);
     let original = state_origin();
@@ -308,18 +320,20 @@ mod extended {
         assert_eq!(skep(one, "backup ls offsite --format {{.Service}}").ok(), "shop_orders.1\nshop_orders.1");
         let saved = verified_commits(one);
         assert!(saved >= committed);
-        skep(one, "swarm snapshot save --target offsite").ok();
+        repository.register_for_state(one);
+        skep(one, "swarm snapshot save --target state").ok();
 
         repository.restore_swarm(drill).ok();
         swarm::wait_status(drill, "node3", "Ready");
         skep(drill, "backup resume --drill").ok();
         // The drill must not write to production's log of commits.
         drill.skep(&["service", "update", "-d", "--args", "sleep 100000", "shop_orders"]).ok();
+        skep(drill, "backup resume --drill shop_orders").ok();
         skep(drill, &format!("{RESTORE} --node node3")).ok();
         assert_eq!(verified_commits(drill), saved);
         fs::remove_dir_all(path(drill, "wal").join("pg/archive_status")).unwrap();
         back_up_keeping_one(drill, drill);
-        skep(drill, "swarm snapshot save --target offsite").ok();
+        skep(drill, "swarm snapshot save --target state").ok();
         skep(one, RESTORE).fails_saying(0, &[&snapshot]);
         assert_eq!(database.resumed_from(two), saved);
 

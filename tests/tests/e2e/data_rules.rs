@@ -307,7 +307,9 @@ fn last_manager_keeps_a_snapshot_of_its_services_and_secrets_when_it_leaves() {
     let left = skep(node, "swarm leave --force");
     let restore = left.stderr.split('`').nth(1).unwrap().trim_start_matches("skep ");
     skep(node, &format!("{restore} --advertise-addr {}", node.address)).ok();
-    // The snapshot shows the old task as running.
+    wait_output(node, "service ps --no-trunc app", "this swarm was restored");
+    assert_eq!(skep(node, "ps -q").ok(), "");
+    skep(node, "backup resume --replace-original").ok();
     wait_output(node, "ps --format {{.Names}}", "app.1.");
     assert_eq!(run_in(&lab, "app", "cat /run/secrets/key").1, "swordfish");
 }

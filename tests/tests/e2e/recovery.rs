@@ -179,6 +179,7 @@ fn host_restoring_swarm_snapshot_keeps_its_node_identity() {
     one.skep(&["swarm", "snapshot", "save", &file]).ok();
     one.skep(&["swarm", "snapshot", "restore", "--force", "--advertise-addr", &one.address.to_string(), &file]).ok();
     assert_eq!(one.skep(&["node", "ls", "-q"]).ok(), nodes);
+    one.skep(&["backup", "resume", "--replace-original"]).ok();
     wait_for_starts(2);
 }
 

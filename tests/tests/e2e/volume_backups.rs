@@ -51,16 +51,31 @@ impl Repository {
         self
     }
 
+    /// The repository for the swarm's state, beside this one.
+    pub(crate) fn for_state(&self) -> Self {
+        let password = format!("{}-state", self.password);
+        fs::write(&password, "battery staple\n").unwrap();
+        Self { url: format!("{}-state", self.url), password, credentials: self.credentials.clone() }
+    }
+
+    /// Makes that the swarm's target `state`.
+    pub(crate) fn register_for_state(&self, manager: &Node) {
+        let Self { url, password, .. } = self.for_state();
+        manager.skep(&["secret", "create", "state", &password]).ok();
+        let credentials = if url.starts_with("s3:") { "--credentials credentials" } else { "" };
+        skep(manager, &format!("backup target create state --url {url} --password state {credentials}")).ok();
+    }
+
     /// The command with the flags that open the repository without a swarm.
     pub(crate) fn local(&self, command: &str) -> String {
         let line = format!("{command} --url {} --password-file {}", self.url, self.password);
         if self.url.starts_with("s3:") { format!("{line} --credentials-file {}", self.credentials) } else { line }
     }
 
-    /// Makes `node` the manager of a swarm that is restored from the latest state in the repository.
+    /// Makes `node` the manager of a swarm that is restored from the latest state in [`Self::for_state`].
     pub(crate) fn restore_swarm(&self, node: &Node) -> Finished {
         let file = node.home.join("swarm.snapshot").display().to_string();
-        skep(node, &format!("{} {file}", self.local("swarm snapshot fetch"))).ok();
+        skep(node, &format!("{} {file}", self.for_state().local("swarm snapshot fetch"))).ok();
         skep(node, &format!("swarm snapshot restore --advertise-addr {} {file}", node.address))
     }
 
@@ -615,7 +630,8 @@ mod extended {
         database.assert_intact_on(two);
         let (sample, committed) = (Sample::create(&path(two, "shop_data")).unwrap(), database.last_commit());
         deploy("{x-skep: {backup: {target: offsite, schedule: '* * * * *', keep: {daily: 7}, consistency: pause}}}");
-        one.skep(&["backup", "target", "update", "offsite", "--swarm-schedule", "* * * * *", "--keep-daily", "7"]).ok();
+        repository.register_for_state(one);
+        one.skep(&["backup", "target", "update", "state", "--swarm-schedule", "* * * * *", "--keep-daily", "7"]).ok();
         for row in ["[backup,complete]", "[swarm backup,complete]", "[backup,scheduled]", "[prune,scheduled]"] {
             wait_output(one, "volume ps --format [{{.Kind}},{{.State}}]", row);
         }
@@ -629,7 +645,8 @@ mod extended {
         let join = printed.lines().find(|line| line.contains("swarm join --token")).expect(&printed);
         skep(four, join.trim().trim_start_matches("skep ")).ok();
         swarm::wait_status(three, "node4", "Ready");
-        let listed = skep(three, "backup ls offsite").ok();
+        skep(three, "backup resume --replace-original").ok();
+        let listed = skep(three, "backup ls offsite").ok() + &skep(three, "backup ls state").ok();
         assert!(listed.contains("shop_data") && listed.contains("<swarm>"), "{listed}");
         assert!(volumes::names(four).is_empty(), "the service waits for its data");
         skep(three, "volume restore shop_data --target offsite --node node4").ok();
@@ -639,9 +656,8 @@ mod extended {
             swarm::wait_status(three, old, "Down");
             skep(three, &format!("node rm {old}")).ok();
         }
-        skep(three, "backup resume --replace-original").ok();
         wait_output(three, "volume ps --format {{.Node}},{{.State}}", "node4,scheduled");
-        skep(three, "swarm snapshot save --target offsite").ok();
+        skep(three, "swarm snapshot save --target state").ok();
         database.assert_intact_on(four);
         repository.restore_with_restic(three, &client("storage/bin/restic").unwrap(), "shop_data");
     }

@@ -341,13 +341,15 @@ mod extended {
         database.assert_intact_on(three);
 
         skep(one, "volume backup data --target offsite").ok();
-        skep(one, "swarm snapshot save --target offsite").ok();
+        repository.register_for_state(one);
+        skep(one, "swarm snapshot save --target state").ok();
         skep(one, "volume move data --to node4").ok();
         database.assert_intact_on(four);
         for node in [four, three, two, one] {
             skep(node, "swarm leave --force").ok();
         }
         repository.restore_swarm(one).ok();
+        skep(one, "backup resume --replace-original").ok();
         for (node, role) in [(two, "manager"), (three, "manager"), (four, "worker")] {
             swarm::join(one, node, role).ok();
         }

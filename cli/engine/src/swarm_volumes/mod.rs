@@ -4,7 +4,6 @@ mod health;
 mod list;
 mod operations;
 mod recovery;
-mod shared_password;
 mod snapshots;
 mod targets;
 mod warnings;

@@ -38,8 +38,8 @@ impl Swarm {
     ///
     /// # Errors
     /// The swarm was neither restored from a snapshot nor recovered.
-    pub async fn resume_backups(&self, is_recovery_drill: bool) -> Result<()> {
-        self.client().resume_backups(ResumeBackupsRequest { is_drill: is_recovery_drill }).await?;
+    pub async fn resume_backups(&self, is_recovery_drill: bool, services: Vec<String>) -> Result<()> {
+        self.client().resume_backups(ResumeBackupsRequest { is_drill: is_recovery_drill, services }).await?;
         Ok(())
     }
 

@@ -62,13 +62,10 @@ fn restore_snapshot(node: &Node, args: SnapshotRestore) -> Result<i32> {
     })?;
     output::print_line("Restored the swarm. Run `skep swarm leave --force` on the other nodes, and join them again.")?;
     let code = print_init_result(&init_result)?;
-    let backup_targets = context::block_on(async { Ok(node.engine().swarm().await?.list_backup_targets().await?) });
-    if !backup_targets.is_ok_and(|backup_targets| backup_targets.is_empty()) {
-        eprintln!(
-            "This swarm writes no backups yet. Run `skep backup resume --replace-original` if the original swarm is gone, \
-             or `skep backup resume --drill` if it still runs. In a drill, leave the original's nodes as they are."
-        );
-    }
+    eprintln!(
+        "This swarm starts no task and writes no backup yet. Run `skep backup resume --replace-original` if the original swarm \
+         is gone, or `skep backup resume --drill SERVICE…` if it still runs. In a drill, leave the original's nodes as they are."
+    );
     Ok(code)
 }
 

@@ -12,7 +12,7 @@ use super::follow::{Follower, print_notes};
 use crate::args::backup::Output;
 use crate::args::volume::{Backup, Move, Names, OperationFlags};
 use crate::commands::backup::snapshots::{describe_snapshot, short_snapshot_id};
-use crate::commands::backup::{local_repository, merge_retention, print_warning};
+use crate::commands::backup::{local_repository, merge_retention};
 use crate::context::{self, Node};
 use crate::failure::for_each_name_async;
 use crate::format::human;
@@ -57,8 +57,6 @@ pub(super) fn back_up_volume(node: &Node, args: Backup) -> Result<i32> {
     let [volume] = args.volumes.as_slice() else {
         bail!("with --target, name one volume: the other volumes of its task are saved with it");
     };
-    let warning = async { Ok(node.engine().swarm().await?.volume_backup_warning(&policy.target).await?) };
-    print_warning(context::block_on(warning)?);
     let request = StartOperationRequest {
         kind: VolumeOperationKind::Backup.into(),
         volume: volume.clone(),
@@ -85,7 +83,6 @@ fn print_saved(outcome: &Outcome, volume: &str, is_quiet: bool) -> Result<()> {
 
 /// Runs `swarm snapshot save --target`, which backs up the swarm's state to a backup target.
 pub(in crate::commands) fn back_up_swarm(node: &Node, target: String) -> Result<i32> {
-    print_warning(context::block_on(async { Ok(node.engine().swarm().await?.swarm_backup_warning(&target).await?) })?);
     let request = StartOperationRequest {
         kind: VolumeOperationKind::SwarmBackup.into(),
         backup: Some(BackupPolicy { target, ..BackupPolicy::default() }),

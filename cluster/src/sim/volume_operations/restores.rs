@@ -97,7 +97,7 @@ fn volume_restore_groups_per_volume_snapshots_of_skep_0_2_by_time() {
 }
 
 fn resume(site: &mut Site, is_drill: bool) -> Result<BackupWriter, String> {
-    let request = Request::new(ResumeBackupsRequest { is_drill });
+    let request = Request::new(ResumeBackupsRequest { is_drill, services: Vec::new() });
     Ok(call(&mut site.world, async |it| BackupControl::resume_backups(it, request).await)?.writer.unwrap())
 }
 

@@ -106,7 +106,7 @@ impl Operator {
         }
         self.settle();
         self.oracle.decisions.insert(index, true);
-        let request = Request::new(ResumeBackupsRequest { is_drill: false });
+        let request = Request::new(ResumeBackupsRequest { is_drill: false, services: Vec::new() });
         self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
         Ok(())
     }

@@ -139,7 +139,7 @@ impl Operator {
             self.settle();
         }
         self.oracle.decisions.insert(self.swarm.index, !is_drill);
-        let request = Request::new(ResumeBackupsRequest { is_drill });
+        let request = Request::new(ResumeBackupsRequest { is_drill, services: Vec::new() });
         self.swarm.call(async |control| BackupControl::resume_backups(control, request).await)?;
         Ok(())
     }
