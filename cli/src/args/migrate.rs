@@ -14,14 +14,17 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Docker {
+    /// Accept these differences from Docker, by the names under which they were reported
+    #[arg(long, value_name = "list", value_delimiter = ',')]
+    pub accept: Vec<String>,
     /// Stop what skep runs in Docker's place, and return the volumes that have changed
     #[arg(long, conflicts_with_all = ["switch", "start", "live", "only"])]
     pub back: bool,
     /// Print the migration plan without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Do not prompt for confirmation
-    #[arg(short, long)]
+    /// Has no effect: nothing is asked
+    #[arg(short, long, hide = true)]
     pub force: bool,
     /// Format the plan of a dry run using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]

@@ -8,7 +8,6 @@ use serde_json::json;
 use skep_engine::migrate::{Docker, Item, Migration, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
 
 use super::container::lifecycle::print_warnings;
-use super::container::prune::prompt_confirmation;
 use super::swarm::agent_launch_settings;
 use crate::args::migrate::{Command, Docker as Flags};
 use crate::context::{self, Node};
@@ -33,6 +32,7 @@ fn migrate_from_docker(node: &Node, args: &Flags) -> Result<i32> {
         volumes: VolumeMode::read(&args.volumes)?,
         live: args.live,
         start: args.start,
+        accept: args.accept.clone(),
     };
     match (args.switch, args.back) {
         (true, _) => switch(node, args, &options),
@@ -50,17 +50,21 @@ fn prepare(node: &Node, args: &Flags, options: &MigrationOptions) -> Result<i32>
     let (work, leftovers) = (format_sections(&migration.plan, &FORWARD[..2]), format_leftovers(&migration));
     let text = join_sections(&[&work, &leftovers]);
     if args.dry_run {
-        return print_dry_run(args, &migration.plan, &text);
+        return print_dry_run(node, args, &migration, &text);
+    }
+    let differences = || node.engine().check_foreseen_differences(&migration);
+    if args.start {
+        differences()?;
     }
     let (has_work, mut exit_code) = (!migration.plan.steps().is_empty(), 0);
     if !has_work {
         output::print(&text)?;
-    } else if args.force || prompt_confirmation(&text)? {
-        output::print(if args.force { &work } else { "" })?;
+    } else {
+        output::print(&work)?;
         exit_code = context::block_on(apply_plan(node, Some(&docker), &migration.plan))?;
         output::print(&format!("\n{leftovers}"))?;
     }
-    migration.plan.check_complete()?;
+    differences().and(migration.plan.check_complete())?;
     Ok(exit_code)
 }
 
@@ -71,7 +75,7 @@ fn switch(node: &Node, args: &Flags, options: &MigrationOptions) -> Result<i32> 
         };
         let (work, leftovers) = (format_sections(&migration.plan, &FORWARD[..1]), format_leftovers(&migration));
         if args.dry_run {
-            return print_dry_run(args, &migration.plan, &join_sections(&[&work, &leftovers]));
+            return print_dry_run(node, args, &migration, &join_sections(&[&work, &leftovers]));
         }
         output::print(&work)?;
         let exit_code = apply_plan(node, None, &migration.plan).await?;
@@ -92,7 +96,7 @@ fn go_back(node: &Node, args: &Flags) -> Result<i32> {
         let migration = node.engine().reverse_migration(agent).await?;
         let text = format_sections(&migration.plan, &BACKWARD);
         if args.dry_run {
-            return print_dry_run(args, &migration.plan, &text);
+            return print_dry_run(node, args, &migration, &text);
         }
         output::print(&text)?;
         migration.plan.check_complete().context("nothing was changed")?;
@@ -108,11 +112,12 @@ fn go_back(node: &Node, args: &Flags) -> Result<i32> {
     })
 }
 
-fn print_dry_run(args: &Flags, plan: &Plan, text: &str) -> Result<i32> {
+fn print_dry_run(node: &Node, args: &Flags, migration: &Migration, text: &str) -> Result<i32> {
     match output::non_empty_format(args.format.as_deref()) {
-        Some(format) => plan_table(plan).print(Some(format), None)?,
+        Some(format) => plan_table(&migration.plan).print(Some(format), None)?,
         None => output::print(text)?,
     }
+    print_warnings(&Vec::from_iter(node.engine().check_foreseen_differences(migration).err().map(|it| it.to_string())));
     Ok(0)
 }
 

@@ -369,9 +369,8 @@ mod extended {
         furnish(&docker);
         let before = docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok();
 
-        // The prompt is not confirmed.
-        let output = migrate(node, &from, &[]);
-        assert!(output.contains("  - volume data\n") && output.contains("[y/N]"), "{output}");
+        let output = migrate(node, &from, &["--dry-run"]);
+        assert!(output.contains("  - volume data\n"), "{output}");
         assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
         let plan = planned(node, &from, &["--only", "images,networks,containers"]);
         let image = plan[0].strip_suffix(" create").unwrap();
@@ -380,8 +379,8 @@ mod extended {
         assert_eq!(plan[1], "network app create");
         assert!(plan.contains(&"container reader impossible".to_owned()), "{plan:?}");
 
-        let output = migrate(node, &from, &["--force", "--start"]);
-        assert!(output.contains("docker stop web, then skep start web"), "{output}");
+        let output = migrate(node, &from, &["--start", "--accept", "firewall"]);
+        assert!(output.contains("docker stop web, then run this again"), "{output}");
         compare(node);
         assert_eq!(node.skep(&["start", "-a", "reader"]).ok(), "honey");
         let inspected: Value = serde_json::from_str(&node.skep(&["inspect", "reader", "web", "app"]).ok()).unwrap();
@@ -394,7 +393,7 @@ mod extended {
         assert_eq!(node.skep(&["volume", "ls", "-q"]).ok().lines().count(), 2);
 
         let second_run = migrate(node, &from, &["--start"]);
-        assert!(second_run.starts_with("This is here already:") && !second_run.contains("[y/N]"), "{second_run}");
+        assert!(second_run.starts_with("This is here already:"), "{second_run}");
         assert_eq!(docker.docker(&["ps", "-a", "--no-trunc", "--format", "{{.ID}} {{.State}}"]).ok(), before);
 
         // Any server that speaks the Docker API works as a source.

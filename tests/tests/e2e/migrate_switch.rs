@@ -127,9 +127,8 @@ fn host_moves_to_skep_and_back_by_the_guide_without_losing_a_commit() {
     host.node.namespace.tool(&Vec::from_iter(["iptables", "-I"].into_iter().chain(rule.split(' ')))).unwrap();
     database.wait_for_commits();
 
-    let prepared = host.migrate("--force").ok();
-    let (_, leftovers) = prepared.split_once("This cannot be brought over:").unwrap();
-    assert!(leftovers.contains(rule) && leftovers.contains("plain outside volumes: /upload.jpg;"), "{prepared}");
+    host.migrate("").fails_saying(1, &[rule, "--accept firewall"]);
+    host.migrate("--accept firewall").ok();
     skep(host.node, "start db").fails_saying(1, &["volume data is not a current copy", "--switch"]);
     host.migrate("--switch").fails_saying(1, &["dockerd is running"]);
     let page = || swarm::fetch(lab.node(2), host.node, 8080, "/");
@@ -137,6 +136,7 @@ fn host_moves_to_skep_and_back_by_the_guide_without_losing_a_commit() {
         wait_until(LIMIT, "docker's port", page);
         follow_guide(&lab, &hosts, "A host");
         assert_eq!(host.running(), ["db", "plain", "web"]);
+        skep(host.node, "exec plain ls /upload.jpg /tmp/scratch").ok();
         wait_until(LIMIT, "skep's port", page);
         database.assert_intact_on(host.node);
         assert_eq!(host.migrate("--switch").ok(), "This host has switched already.");

@@ -3,6 +3,7 @@
 //! Names and labels match Docker Compose, so each tool finds what the other created. Objects that match their
 //! definition are left alone. Services that do not depend on each other are handled concurrently.
 
+mod adopted;
 mod anonymous_volumes;
 mod conditions;
 pub(crate) mod drift;

@@ -146,7 +146,7 @@ impl<'a> Replacement<'a> {
         let mut candidates = Vec::new();
         for member in replicas(self.existing, key) {
             let definition = self.define(key, member.number, &references).await?;
-            candidates.push((self.is_outdated(member, &definition), member, definition));
+            candidates.push((self.is_outdated(member, &definition)?, member, definition));
         }
         let last_number = candidates.last().map_or(0, |(_, member, _)| member.number);
         // Scaling down removes the outdated containers first, and then those with the highest numbers.
@@ -190,15 +190,18 @@ impl<'a> Replacement<'a> {
         Ok(Definition { request, files, fingerprint })
     }
 
-    fn is_outdated(&self, member: &Member, definition: &Definition) -> bool {
+    fn is_outdated(&self, member: &Member, definition: &Definition) -> Result<bool> {
         let is_named = self.options.services.is_empty() || self.options.services.contains(&member.service);
-        match self.options.recreate {
+        Ok(match self.options.recreate {
             // An `up` was killed before this container was complete.
             _ if has_temporary_name(member) && definition.request.name.as_deref() != Some(member.name()) => true,
             Recreate::Never => false,
             Recreate::Always if is_named => true,
-            Recreate::Always | Recreate::Changed => !definition.fingerprint.matches(member),
-        }
+            Recreate::Always | Recreate::Changed => {
+                !definition.fingerprint.matches(member)
+                    && !self.engine.matches_as_adopted(member, &definition.request, &definition.files)?
+            }
+        })
     }
 
     /// Creates a container, without the name and the overlay addresses that a retired container still has.

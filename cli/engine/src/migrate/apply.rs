@@ -10,6 +10,7 @@ use super::local::Drafts;
 use super::plan::{ContainerCreation, Item, MigrationWork, Start, VolumeCopy};
 use crate::blocking::run_blocking;
 use crate::containers::RemoveContainer;
+use crate::docker::create::{Config, CreateResponse};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::images::LoadImages;
@@ -118,7 +119,7 @@ impl Engine {
             }
             Some(MigrationWork::Network(request)) => {
                 let id = self.migrate_network(request).await?;
-                if request.scope.is_none() {
+                if request.scope.is_none() && request.name != "bridge" {
                     self.edit_saved(|saved| _ = saved.networks.insert(id))?;
                 }
             }
@@ -128,7 +129,7 @@ impl Engine {
             Some(MigrationWork::Node(change)) => self.swarm().await?.change_node(&name, change).await?,
             Some(MigrationWork::Service(creation)) => return self.migrate_service(creation).await,
             Some(MigrationWork::Leave(agent)) => return self.leave_for_docker(agent).await,
-            Some(MigrationWork::Stop { is_copy }) => self.stop_for_docker(&name, *is_copy).await?,
+            Some(MigrationWork::Stop { is_copy }) => return self.stop_for_docker(&name, *is_copy).await,
             Some(MigrationWork::Return(original)) => {
                 let pair = self.volume_pair(&name, original)?;
                 let old_files = run_blocking(move || pair.copy_back()).await?;
@@ -139,8 +140,21 @@ impl Engine {
         Ok(Vec::new())
     }
 
+    /// Compose v1 calls an image that it builds `PROJECT_SERVICE`. Under today's name, the first `up` does not build it again. Blocks.
+    fn tag_as_compose_v2(&self, config: &Config) -> Result<()> {
+        let label = |key: &str| config.labels.as_ref()?.get(&format!("com.docker.compose.{key}"));
+        let names = label("project").zip(label("service"));
+        let built = names.filter(|(project, service)| config.image == format!("{project}_{service}"));
+        match built.and_then(|(project, service)| format!("{project}-{service}").parse::<Reference>().ok()) {
+            Some(name) if self.runtime()?.images().resolve(&name.to_string()).is_err() => {
+                self.tag_image(&config.image, &name)
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn migrate_container(&self, name: &str, creation: &ContainerCreation) -> Result<Vec<String>> {
-        let ContainerCreation { request, image, volumes, start } = creation;
+        let ContainerCreation { request, image, volumes, compose_request, layer, start } = creation;
         let (engine, mut request, mut image, volumes) =
             (self.clone(), (**request).clone(), image.clone(), volumes.clone());
         let request = run_blocking(move || {
@@ -149,11 +163,17 @@ impl Engine {
             image.ids.extend(engine.load_saved()?.images.remove(&image.ids.first().cloned().unwrap_or_default()));
             let image_name = &mut request.body.config.image;
             *image_name = engine.local_image_name(image_name, &image)?;
+            engine.tag_as_compose_v2(&request.body.config)?;
             Ok(request)
         });
-        let mut warnings = self.create_container(request.await?).await?.warnings;
-        let (engine, owned_name) = (self.clone(), name.to_owned());
-        run_blocking(move || engine.remember_container(&owned_name)).await?;
+        let CreateResponse { id, mut warnings } = self.create_container(request.await?).await?;
+        let (engine, compose_request, layer) = (self.clone(), compose_request.clone(), layer.clone());
+        run_blocking(move || {
+            engine.remember_container(&id)?;
+            engine.edit_saved(|saved| saved.requests.extend(compose_request.map(|it| (id.clone(), *it))))?;
+            layer.map_or(Ok(()), |layer| engine.copy_layer(&id, &layer))
+        })
+        .await?;
         if let Some(start) = start {
             warnings.extend(self.start_migrated(name, start).await?);
         }
@@ -170,12 +190,14 @@ impl Engine {
         for dependency in &start.after {
             self.await_health(dependency).await?;
         }
-        let (engine, name, volumes) = (self.clone(), name.to_owned(), start.volumes.clone());
+        let (engine, name, volumes, layer) =
+            (self.clone(), name.to_owned(), start.volumes.clone(), start.layer.clone());
         run_blocking(move || {
             if engine.inspect_container(&name, false)?.state.running {
                 return Ok(Vec::new());
             }
             engine.require_current_volumes(&volumes)?;
+            layer.map_or(Ok(()), |layer| engine.copy_layer(&name, &layer))?;
             engine.start_container(&name)
         })
         .await

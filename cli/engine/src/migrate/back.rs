@@ -139,7 +139,7 @@ impl Engine {
 
     /// Stops a container for good: `--restart always` would start it at the next boot, beside Docker's. The next migration may replace
     /// a copy of Docker's container, but no other.
-    pub(super) async fn stop_for_docker(&self, name: &str, is_copy: bool) -> Result<()> {
+    pub(super) async fn stop_for_docker(&self, name: &str, is_copy: bool) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), name.to_owned());
         run_blocking(move || {
             let restart_policy = Some(RestartPolicy { name: "no".to_owned(), ..RestartPolicy::default() });
@@ -148,10 +148,12 @@ impl Engine {
                 &UpdateContainer::read(&UpdateRequest { restart_policy, ..Default::default() })?,
             )?;
             engine.stop_container(&name, &StopOptions::default())?;
-            match if is_copy { engine.remember_container(&name) } else { Ok(()) } {
+            let give_back =
+                || engine.return_layer(&name).and_then(|note| engine.remember_container(&name).map(|()| note));
+            match if is_copy { give_back() } else { Ok(None) } {
                 // It had `--rm`.
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                result => result,
+                Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+                note => note.map(Vec::from_iter),
             }
         })
         .await

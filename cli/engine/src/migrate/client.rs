@@ -41,7 +41,7 @@ pub struct Docker {
 }
 
 /// A response whose body is unread, and the connection that delivers it.
-struct DaemonResponse {
+pub(super) struct DaemonResponse {
     response: Response<Incoming>,
     _connection: (http1::SendRequest<Empty<Bytes>>, JoinSet<hyper::Result<()>>),
 }
@@ -105,7 +105,7 @@ impl Docker {
         run_blocking(move || consume_archive(&mut archive)).await
     }
 
-    async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
+    pub(super) async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {
         let connection_error = |error: &(dyn std::error::Error + 'static)| {
             let (address, reason) = (&self.address, chain_of(error));
             let message =

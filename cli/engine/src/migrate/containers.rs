@@ -1,6 +1,7 @@
 //! Converts an inspected Docker container to a request that creates an equivalent one. No I/O.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use jiff::Timestamp;
 use skep_common::mount_point::same_place;
@@ -12,6 +13,7 @@ use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig, Resources};
+use crate::docker::mount::{Mount, VolumeOptions};
 
 /// The label in which task containers have their service's name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
@@ -55,7 +57,7 @@ pub(super) fn is_one_off(container: &Container) -> bool {
     container.host_config.auto_remove || compose_label(container, "oneoff") == "True"
 }
 
-fn compose_label<'a>(container: &'a Container, key: &str) -> &'a str {
+pub(super) fn compose_label<'a>(container: &'a Container, key: &str) -> &'a str {
     container
         .config
         .labels
@@ -146,7 +148,44 @@ fn container_dependency_names(container: &Container, docker: &DockerInventory) -
         .collect()
 }
 
-/// The request that creates an equivalent of Docker's container.
+/// Turns each bind mount of a path in one of Docker's volumes into a mount of that volume, so that it follows the data to the copy.
+pub(super) fn redirect_mounts(docker: &mut DockerInventory) {
+    let DockerInventory { volumes, containers, swarm, redirected_mounts, .. } = docker;
+    let mut as_volume = |source: &str, target: &str, is_read_only: bool| {
+        let mut volumes = volumes.iter().filter(|volume| volume.mountpoint.ends_with("/_data"));
+        let (volume, rest) = volumes.find_map(|it| Some((it, Path::new(source).strip_prefix(&it.mountpoint).ok()?)))?;
+        redirected_mounts.insert(source.to_owned());
+        let subpath = Some(rest.display().to_string()).filter(|path| !path.is_empty());
+        Some(Mount {
+            kind: "volume".to_owned(),
+            source: volume.name.clone(),
+            target: target.to_owned(),
+            read_only: is_read_only.then_some(true),
+            volume_options: Some(VolumeOptions { no_copy: Some(true), subpath, ..VolumeOptions::default() }),
+            ..Mount::default()
+        })
+    };
+    for Container { mounts, host_config, .. } in containers {
+        for point in mounts.iter_mut().filter(|point| point.kind == "bind") {
+            let Some(mount) = as_volume(&point.source, &point.destination, !point.writable) else { continue };
+            (point.kind, point.name) = (mount.kind.clone(), mount.source.clone());
+            let is_other = |text: &String| !parse_bind(text).is_ok_and(|bind| same_place(&bind.target, &mount.target));
+            host_config.binds.iter_mut().flatten().for_each(|binds| binds.retain(is_other));
+            let requested = host_config.mounts.get_or_insert_default();
+            requested.retain(|other| !same_place(&other.target, &mount.target));
+            requested.push(mount);
+        }
+    }
+    let specs =
+        swarm.iter_mut().flat_map(|it| &mut it.services).flat_map(|it| &mut it.spec.task_template.container_spec);
+    for mount in specs.flat_map(|spec| spec.mounts.iter_mut().flatten()).filter(|mount| mount.kind == "bind") {
+        if let Some(volume) = as_volume(&mount.source, &mount.target, mount.read_only == Some(true)) {
+            *mount = volume;
+        }
+    }
+}
+
+/// The request with which Docker's container was created.
 pub(super) fn to_create_request(container: &Container, docker: &DockerInventory) -> CreateContainer {
     let host = to_migrated_host_config(container, docker);
     let has_no_endpoints =
@@ -171,7 +210,8 @@ fn short_id(container: &Container) -> &str {
 /// The container's configuration. Docker has already merged the image's settings into it.
 fn to_migrated_config(container: &Container, docker: &DockerInventory) -> Config {
     let mut config = container.config.clone();
-    let is_default_hostname = config.hostname == short_id(container) || config.hostname == docker.info.name;
+    let is_default_hostname = config.hostname == short_id(container)
+        || config.hostname == docker.info.name && container.host_config.network_mode == "host";
     if is_default_hostname || container.host_config.network_mode.starts_with(CONTAINER_MODE_PREFIX) {
         config.hostname.clear();
         config.domainname.clear();

@@ -14,9 +14,11 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 use skep_common::files::{self, Durability};
 use skep_runtime::Volumes;
+use skep_runtime::config::MountType;
 use skep_volumes::{Pass, Progress, clone_tree};
 use walkdir::WalkDir;
 
+use super::owners::{shift_owners, to_container_id, to_host_id};
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -88,7 +90,7 @@ impl Survey {
     }
 }
 
-fn fingerprint(directory: &Path) -> Result<String> {
+pub(super) fn fingerprint(directory: &Path) -> Result<String> {
     Ok(Survey::take(directory)?.unwrap_or_default().fingerprint)
 }
 
@@ -104,6 +106,8 @@ pub(super) struct VolumePair {
     volumes: Volumes,
     name: String,
     original: PathBuf,
+    /// Whether a container with `--userns host` mounts it.
+    has_host_ids: bool,
     /// Has the record, and the state of the incremental copy.
     directory: PathBuf,
 }
@@ -112,8 +116,16 @@ impl Engine {
     pub(super) fn volume_pair(&self, name: &str, original: &str) -> Result<VolumePair> {
         skep_common::names::check_volume_name(name).map_err(skep_runtime::Error::InvalidVolumeName)?;
         let directory = self.migration_directory().join("volumes").join(name);
+        let is_this = |kind: &MountType| matches!(kind, MountType::Volume { name: other, .. } if other == name);
+        let runtime = self.runtime()?;
+        let has_host_ids = super::owners::first_ids(Path::new(original)).is_some()
+            && runtime.list(true)?.iter().any(|container| {
+                container.mounts.iter().any(|mount| is_this(&mount.kind))
+                    && runtime.record(&container.id).is_ok_and(|(record, _)| record.config.userns_mode == "host")
+            });
         Ok(VolumePair {
-            volumes: self.runtime()?.volumes(),
+            has_host_ids,
+            volumes: runtime.volumes(),
             name: name.to_owned(),
             original: original.into(),
             directory,
@@ -202,6 +214,7 @@ impl VolumePair {
             &self.directory.join("state"),
             if is_final { Pass::Final } else { Pass::Live },
         )?;
+        shift_owners(&target, &self.original, to_container_id)?;
         if is_final && fingerprint(&self.original)? != original {
             return Err(Error::conflict("something wrote to docker's volume during the copy: run this again"));
         }
@@ -228,25 +241,38 @@ impl VolumePair {
     fn replace_original(&self) -> Result<Option<PathBuf>> {
         let (source, state, old) =
             (self.volumes.data(&self.name), self.directory.join("back"), fingerprint(&self.original)?);
-        // The name depends on the old files, so a run after a kill never takes them for its own unfinished copy.
-        let beside = self.original.with_extension(format!("before-skep-{old:.8}"));
+        let beside = beside(&self.original, &old);
         if let Err(error) = copy_tree(&source, &beside, &state, Pass::Final) {
             files::remove_tree(&beside).ok();
             return Err(error);
         }
+        if !self.has_host_ids {
+            shift_owners(&beside, &self.original, to_host_id)?;
+        }
         let mut agreements = self.agreements()?;
         agreements.push(Agreement { original: fingerprint(&beside)?, copy: fingerprint(&source)? });
         self.record(&agreements)?;
-        let flags = if old.is_empty() { RenameFlags::NOREPLACE } else { RenameFlags::EXCHANGE };
-        renameat_with(CWD, &beside, CWD, &self.original, flags)
-            .map_err(|errno| Error::file("replace", &self.original)(errno.into()))?;
-        self.original.parent().map_or(Ok(()), files::sync_directory)?;
+        exchange(&beside, &self.original)?;
         Ok((!old.is_empty()).then_some(beside))
     }
 }
 
+/// Where the replacement of a tree is made, and its old files stay. The name depends on those, so a run after a kill never takes them for
+/// its own unfinished copy.
+pub(super) fn beside(original: &Path, fingerprint: &str) -> PathBuf {
+    original.with_extension(format!("before-skep-{fingerprint:.8}"))
+}
+
+/// Swaps two directories, of which the original may be missing.
+pub(super) fn exchange(replacement: &Path, original: &Path) -> Result<()> {
+    let flags = if original.exists() { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
+    renameat_with(CWD, replacement, CWD, original, flags)
+        .map_err(|errno| Error::file("replace", original)(errno.into()))?;
+    Ok(original.parent().map_or(Ok(()), files::sync_directory)?)
+}
+
 /// Makes `target` a copy of `source`, and flushes it.
-fn copy_tree(source: &Path, target: &Path, state: &Path, pass: Pass) -> Result<()> {
+pub(super) fn copy_tree(source: &Path, target: &Path, state: &Path, pass: Pass) -> Result<()> {
     clone_tree(source, target, state, pass, &Progress::default())
         .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
     File::open(target).and_then(|it| Ok(rustix::fs::syncfs(it)?)).map_err(Error::file("flush", target))

@@ -35,7 +35,6 @@ struct StoredContainer {
     has_been_manually_stopped: bool,
     state: StoredState,
     secret_references: Option<Vec<BlobReference>>,
-    config_references: Option<Vec<BlobReference>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -51,13 +50,6 @@ struct StoredState {
 struct BlobReference {
     #[serde(rename = "SecretID")]
     id: String,
-    file: Option<BlobFile>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct BlobFile {
-    name: PathBuf,
 }
 
 /// Docker's containers as they are on the disk now, by ID.
@@ -102,13 +94,6 @@ impl<'a> DockerDisk<'a> {
             }
         }
         Ok(())
-    }
-
-    /// The paths at which a task has secrets and configs. Docker reports their mount points as changed files.
-    pub(super) fn blob_targets(&self, container: &Container) -> Vec<PathBuf> {
-        let stored = self.containers.get(&container.id).into_iter();
-        let references = stored.flat_map(|it| it.secret_references.iter().chain(&it.config_references).flatten());
-        references.filter_map(|reference| Some(Path::new("/").join(&reference.file.as_ref()?.name))).collect()
     }
 
     /// Fails while dockerd or one of its containers runs, or a client can start it. Connecting to its socket would do just that.
@@ -216,9 +201,9 @@ impl<'a> DockerDisk<'a> {
 /// Frees the subnets of Docker's bridges, and the VXLAN identifiers of its overlay networks, whose namespaces outlive dockerd. dockerd
 /// creates both again. Blocks.
 pub(super) fn remove_idle_links(docker: &DockerInventory) -> Result<()> {
-    for network in docker.networks.iter().filter(|network| network.driver == "bridge") {
-        skep_net::remove_idle_bridge(&bridge_name(network))?;
-    }
+    let bridges = Vec::from_iter(docker.networks.iter().filter(|network| network.driver == "bridge").map(bridge_name));
+    bridges.iter().try_for_each(|bridge| skep_net::remove_idle_bridge(bridge))?;
+    super::leftovers::remove_rules(&bridges)?;
     let sandboxes = docker.containers.iter().filter_map(|it| Path::new(&it.network_settings.sandbox_key).parent());
     for directory in BTreeSet::from_iter(sandboxes.filter(|directory| directory.ends_with("netns"))) {
         // Such a namespace is called `NUMBER-ID`, with the start of the network's ID.

@@ -6,10 +6,14 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skep_common::PortProtocol;
 use skep_image::Reference;
 
 use super::client::Docker;
+use super::containers::{compose_label, is_swarm_task, redirect_mounts, to_create_request};
+use super::observed::{Daemon, Observed};
 use crate::ErrorKind;
+use crate::containers::CreateContainer;
 use crate::docker::blob::Blob;
 use crate::docker::container::Container;
 use crate::docker::info::SwarmInfo;
@@ -73,13 +77,41 @@ pub(super) struct DockerInventory {
     pub(super) containers: Vec<Container>,
     /// The swarm's objects, if Docker is a manager.
     pub(super) swarm: Option<DockerSwarmInventory>,
+    /// By container ID, as in [`super::saved::Saved`].
+    #[serde(skip)]
+    pub(super) observed: BTreeMap<String, Observed>,
+    #[serde(skip)]
+    pub(super) layers: BTreeMap<String, PathBuf>,
+    #[serde(skip)]
+    pub(super) daemon: Daemon,
+    /// By container ID, what Docker Compose has asked for.
+    #[serde(skip)]
+    pub(super) requests: BTreeMap<String, CreateContainer>,
+    /// The paths in Docker's volumes that were bind-mounted, and are now mounts of those volumes.
+    #[serde(skip)]
+    pub(super) redirected_mounts: BTreeSet<String>,
 }
 
 impl DockerInventory {
     /// Parses the result of [`Docker::fetch_inventory`].
     pub(super) fn read(responses: &Value) -> Result<Self> {
-        Self::deserialize(responses)
-            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot parse Docker's responses: {error}")))
+        let mut docker = Self::deserialize(responses)
+            .map_err(|error| Error::new(ErrorKind::Internal, format!("cannot parse Docker's responses: {error}")))?;
+        let of_compose = docker.containers.iter().filter(|it| !compose_label(it, "project").is_empty());
+        docker.requests = of_compose.map(|it| (it.id.clone(), to_create_request(it, &docker))).collect();
+        redirect_mounts(&mut docker);
+        Ok(docker)
+    }
+
+    /// The published ports of containers and services that other hosts can reach.
+    pub(super) fn exposed_ports(&self) -> BTreeSet<(PortProtocol, u16)> {
+        let bound = self.containers.iter().filter_map(|it| self.observed.get(&it.id)).flat_map(|it| &it.ports);
+        let bound = bound.filter(|(_, address)| !address.ip().is_loopback());
+        let bound = bound.filter_map(|(port, address)| Some((port.split_once('/')?.1.parse().ok()?, address.port())));
+        let mesh = self.swarm.iter().flat_map(|it| &it.services).flat_map(|it| it.endpoint.ports.iter().flatten());
+        let mesh =
+            mesh.filter_map(|it| Some((it.protocol.as_ref()?.parse().ok()?, it.published_port?.try_into().ok()?)));
+        bound.chain(mesh).collect()
     }
 
     pub(super) fn is_in_swarm(&self) -> bool {
@@ -196,6 +228,26 @@ pub(super) struct DaemonInfo {
     pub(super) name: String,
     pub(super) docker_root_dir: PathBuf,
     pub(super) swarm: SwarmInfo,
+    /// Each is `name=NAME[,KEY=VALUE]`.
+    pub(super) security_options: Option<Vec<String>>,
+    pub(super) cgroup_version: String,
+}
+
+impl DaemonInfo {
+    pub(super) fn has_security_option(&self, name: &str) -> bool {
+        self.security_options.iter().flatten().any(|option| option.strip_prefix("name=") == Some(name))
+    }
+
+    /// The file of the daemon's own profile.
+    pub(super) fn seccomp_profile(&self) -> Option<&str> {
+        let mut options = self.security_options.iter().flatten();
+        options.find_map(|option| option.strip_prefix("name=seccomp,profile=")).filter(|path| path.starts_with('/'))
+    }
+
+    /// The host's IDs of a container's root, if the daemon remaps them.
+    pub(super) fn first_ids(&self) -> Option<[u32; 2]> {
+        super::owners::first_ids(&self.docker_root_dir)
+    }
 }
 
 impl Docker {
@@ -228,6 +280,22 @@ impl Docker {
         }
         responses["info"] = info;
         Ok(responses)
+    }
+
+    /// The daemon's settings, and the directory of each container's writable layer.
+    pub(super) async fn find_layers(&self, docker: &DockerInventory) -> (Daemon, BTreeMap<String, PathBuf>) {
+        let (daemon, mut layers) = (Daemon::observe(&docker.info), BTreeMap::new());
+        for Container { id, graph_driver, .. } in docker.containers.iter().filter(|it| !is_swarm_task(it)) {
+            let named = graph_driver.get("Data").and_then(|data| data["UpperDir"].as_str()).map(PathBuf::from);
+            let mut layer = named.or_else(|| daemon.mounted_layer(id));
+            if layer.is_none() {
+                // The containerd image store names no directory, but dockerd mounts a stopped container for as long as it exports it.
+                let _export = self.send_get_request(&format!("/containers/{id}/export")).await;
+                layer = daemon.mounted_layer(id);
+            }
+            layers.extend(layer.map(|layer| (id.clone(), layer)));
+        }
+        (daemon, layers)
     }
 
     /// Inspects each object of a list, except those that are removed meanwhile.

@@ -55,6 +55,10 @@ pub(super) struct LocalInventory {
     pub task_hosts: BTreeMap<String, Vec<String>>,
     /// The Docker volume directories that exist on this host, and whether they have files.
     pub directories: BTreeMap<String, bool>,
+    /// Whether no container runs on the default bridge.
+    pub is_bridge_idle: bool,
+    /// Whether containers get a user namespace by default.
+    pub remaps_ids: bool,
     /// The Docker bridges that exist on this host.
     pub bridges: BTreeSet<String>,
     /// The content of Docker's secrets, by ID, and the directory that has it.
@@ -99,6 +103,7 @@ impl Engine {
             local.find_interrupted(&owned, &saved)?;
             engine.compare_volumes(&owned, &mut local)?;
             local.compare_containers(&owned, &saved, engine.inspect_all_containers()?);
+            local.remaps_ids = engine.runtime()?.remaps_ids();
             (local.images, local.secrets_directory) = (engine.local_image_inventory()?, engine.secrets_directory());
             for secret in owned.swarm.iter().flat_map(|swarm| &swarm.secrets) {
                 let content = fs::read(local.secrets_directory.join(&secret.id)).ok().filter(|it| !it.is_empty());
@@ -196,6 +201,8 @@ impl LocalInventory {
 
     /// Drafts are cheap, so all are discarded for the switch, and whenever one differs from Docker's.
     fn compare_containers(&mut self, docker: &DockerInventory, saved: &Saved, containers: Vec<Container>) {
+        self.is_bridge_idle =
+            !containers.iter().any(|it| it.state.running && it.network_settings.networks.contains_key("bridge"));
         let (drafts, others): (Vec<_>, Vec<_>) = containers
             .into_iter()
             .partition(|it| !it.state.running && saved.containers.get(&it.id) == Some(&it.state.started_at));

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Invariants:
-//! - **Nothing of Docker's is changed or stopped**, with two exceptions. The switch removes its idle bridges and tunnels, which dockerd creates again.
-//!   The way back replaces the files of a changed volume, and keeps the old ones beside them.
+//! - **Nothing of Docker's is changed or stopped**, with two exceptions. The switch removes its idle bridges, their rules and its tunnels,
+//!   which dockerd creates again. The way back replaces the files of a changed volume or container, and keeps the old ones beside them.
 //! - A copy of a volume is held until it is exact, so nothing starts on old data.
 //! - Each plan is computed from the current state, so a run that was killed can be repeated.
 
@@ -17,12 +17,17 @@ mod back;
 mod client;
 mod containers;
 mod copies;
+mod differences;
 mod disk;
 mod inventory;
+mod layers;
+mod leftovers;
 mod local;
 mod losses;
 mod networks;
+mod observed;
 mod outcome;
+mod owners;
 mod plan;
 mod raft_log;
 mod saved;
@@ -37,6 +42,7 @@ use std::collections::BTreeMap;
 use skep_common::files::{self, FileLock};
 
 pub use self::client::Docker;
+use self::differences::Differences;
 use self::disk::DockerDisk;
 use self::inventory::DockerInventory;
 pub use self::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
@@ -50,8 +56,10 @@ use crate::swarm::AgentProgram;
 pub struct Migration {
     /// What the run does with each of Docker's objects.
     pub plan: Plan,
-    /// What else does not move, such as files outside volumes.
+    /// What else does not move, such as logs.
     pub losses: Vec<String>,
+    /// What will differ after the switch.
+    foreseen: Differences,
     _lock: FileLock,
 }
 
@@ -73,9 +81,28 @@ impl Engine {
             disk.save_secrets(&self.secrets_directory())?;
             self.edit_saved(|saved| (saved.responses, saved.is_switched) = (Some(responses), false))?;
         }
-        let mut losses = docker.find_unmounted_files(&inventory, &disk).await;
-        losses.extend(losses::find_host_losses(&inventory));
-        Ok(Migration { plan: self.plan(inventory, options, false).await?, losses, _lock: lock })
+        let losses = losses::find_host_losses(&inventory);
+        let (daemon, layers) = docker.find_layers(&inventory).await;
+        let engine = self.clone();
+        let inventory = run_blocking(move || {
+            let observed =
+                inventory.containers.iter().filter_map(|it| Some((it.id.clone(), observed::Observed::of(it)?)));
+            engine.edit_saved(|saved| {
+                saved.observed.extend(observed);
+                (saved.daemon, saved.layers) = (daemon, layers);
+            })?;
+            Ok(inventory)
+        });
+        let (plan, foreseen) = self.plan(inventory.await?, options, false).await?;
+        Ok(Migration { plan, losses, foreseen, _lock: lock })
+    }
+
+    /// Checks the differences that are known before anything starts. Blocks.
+    ///
+    /// # Errors
+    /// One has not been accepted.
+    pub fn check_foreseen_differences(&self, migration: &Migration) -> Result<()> {
+        self.check_accepted(migration.foreseen.clone(), "nothing is started while this would differ from docker")
     }
 
     /// Plans the switch, from the last preparation. Unless it is a dry run, it removes Docker's idle links. Returns `None` if the host
@@ -94,12 +121,10 @@ impl Engine {
         // dockerd does not start these again if the user has to prepare once more.
         self.edit_saved(|saved| saved.stopped_with_dockerd.extend(disk.stopped_with_dockerd()))?;
         let unchecked_changes = disk.check_inventory()?;
-        if !is_dry_run {
-            run_blocking(move || disk::remove_idle_links(&saved.inventory()?)).await?;
-        }
         let (new_volumes, mut losses) = (disk.new_volumes()?, losses::find_host_losses(&inventory));
         losses.extend(unchecked_changes);
-        let mut plan = self.plan(inventory, &MigrationOptions { start: true, ..options.clone() }, true).await?;
+        let (mut plan, foreseen) =
+            self.plan(inventory, &MigrationOptions { start: true, ..options.clone() }, true).await?;
         plan.items.extend(new_volumes.into_iter().map(|(name, path)| {
             let reason = format!(
                 "docker has created it since the last preparation, as it does for a task that moves: if you need its files, \
@@ -108,16 +133,27 @@ impl Engine {
             );
             Item::not_migrated(Kind::Volume, &name, reason)
         }));
-        Ok(Some(Migration { plan, losses, _lock: lock }))
+        let migration = Migration { plan, losses, foreseen, _lock: lock };
+        if !is_dry_run {
+            self.check_foreseen_differences(&migration)?;
+            run_blocking(move || disk::remove_idle_links(&saved.inventory()?)).await?;
+        }
+        Ok(Some(migration))
     }
 
     /// Waits for what the applied steps of a switch have started, and returns warnings. If the switch is complete, it deletes the saved
     /// secrets, and a later switch does nothing.
     ///
     /// # Errors
-    /// A container or service does not run, or the plan leaves something behind.
+    /// A container or service does not run, or a container differs from Docker's.
     pub async fn finish_switch(&self, migration: &Migration, options: &MigrationOptions) -> Result<Vec<String>> {
         let mut warnings = self.await_workload(&migration.plan).await?;
+        let engine = self.clone();
+        run_blocking(move || {
+            let differences = engine.compare_copies(&engine.load_saved()?.inventory()?)?;
+            engine.check_accepted(differences, "the containers run, but differ from docker's")
+        })
+        .await?;
         warnings.extend(losses::warn_if_docker_starts_at_boot());
         if options.only.is_empty() && migration.plan.check_complete().is_ok() {
             files::remove_tree(&self.secrets_directory())?;
@@ -135,18 +171,35 @@ impl Engine {
         run_blocking(move || {
             let (lock, inventory) = (engine.lock_migration()?, engine.load_saved()?.inventory()?);
             DockerDisk::read(&inventory)?.check_stopped()?;
-            Ok(Migration { plan: engine.plan_way_back(&inventory, agent)?, losses: Vec::new(), _lock: lock })
+            Ok(Migration {
+                plan: engine.plan_way_back(&inventory, agent)?,
+                losses: Vec::new(),
+                foreseen: Vec::new(),
+                _lock: lock,
+            })
         })
         .await
     }
 
-    async fn plan(&self, mut docker: DockerInventory, options: &MigrationOptions, is_switch: bool) -> Result<Plan> {
-        self.edit_saved(|saved| saved.remember_workload(&docker))?;
+    async fn plan(
+        &self,
+        mut docker: DockerInventory,
+        options: &MigrationOptions,
+        is_switch: bool,
+    ) -> Result<(Plan, Differences)> {
+        self.edit_saved(|saved| {
+            saved.remember_workload(&docker);
+            saved.accepted.extend(options.accept.iter().cloned());
+            saved.add_observations(&mut docker);
+        })?;
         let local = self.collect_inventory(&mut docker, is_switch).await?;
         let plan = plan::build_migration_plan(&docker, &local, options);
-        let engine = self.clone();
+        let (engine, moves_containers) =
+            (self.clone(), options.only.is_empty() || options.only.contains(&Part::Containers));
         run_blocking(move || {
-            Ok(plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error))))
+            let plan =
+                plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error)));
+            Ok((plan, if moves_containers { Self::foresee_differences(&docker, is_switch)? } else { Vec::new() }))
         })
         .await
     }

@@ -1,9 +1,12 @@
 //! Converts a Docker network to a request that creates an equivalent one. No I/O.
 
+use std::collections::BTreeMap;
+
 use ipnet::IpNet;
 
 use super::inventory::{BRIDGE_OPTION, bridge_name};
 use super::local::LocalInventory;
+use crate::compose::drift::protective_options;
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 
 /// Networks that are predefined in both Docker and skep.
@@ -44,24 +47,55 @@ pub(super) fn is_copy(local: &Network, original: &Network) -> bool {
         && parse_network_subnets(local).eq(parse_network_subnets(original))
 }
 
+/// The options of a default bridge that restrict its containers, or set their MTU.
+fn default_bridge_options(network: &Network) -> BTreeMap<String, String> {
+    let request = CreateRequest { options: network.options.clone(), ..CreateRequest::default() };
+    let mtu = request.options.iter().flatten().filter(|(name, value)| name.ends_with(".mtu") && *value != "1500");
+    protective_options(&request).into_iter().chain(mtu).map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Whether skep's default bridge restricts its containers less than Docker's.
+pub(super) fn is_default_bridge_weaker(local: &Network, original: &Network) -> bool {
+    let own = default_bridge_options(local);
+    default_bridge_options(original)
+        .iter()
+        .any(|(name, value)| name.ends_with(".enable_icc") && own.get(name) != Some(value))
+}
+
+/// The request that gives skep's default bridge the addresses and options of Docker's; `None` if it has them, or another network does.
+pub(super) fn default_bridge_request(original: &Network, local: &LocalInventory) -> Option<CreateRequest> {
+    let (own, options) = (local.networks.iter().find(|it| it.name == original.name)?, default_bridge_options(original));
+    let is_same = is_copy(own, original) && default_bridge_options(own) == options;
+    let is_free =
+        find_overlapping_subnet(original, local).is_none() && parse_network_subnets(original).next().is_some();
+    (!is_same && is_free).then(|| CreateRequest { options: Some(options), ..to_create_request(original, local) })
+}
+
 /// The Docker bridge that holds the same addresses on this host while Docker's network exists.
 pub(super) fn find_conflicting_bridge(network: &Network, local_inventory: &LocalInventory) -> Option<String> {
     Some(bridge_name(network)).filter(|bridge| network.driver == "bridge" && local_inventory.bridges.contains(bridge))
 }
 
-/// A local network that overlaps this one, and the overlapping subnet.
+/// A local network that overlaps this one, and the overlapping subnet. An idle default bridge does not count: it moves at the switch.
 pub(super) fn find_overlapping_subnet<'a>(
     network: &Network,
     local_inventory: &'a LocalInventory,
 ) -> Option<(&'a str, IpNet)> {
+    let moves = |other: &Network| other.name == "bridge" && local_inventory.is_bridge_idle;
     let local_candidates =
-        local_inventory.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other));
+        local_inventory.networks.iter().filter(|other| !other.config_only && !is_swarm_scoped(other) && !moves(other));
     let mut local_candidates = local_candidates
         .flat_map(|other| parse_network_subnets(other).map(move |subnet| (other.name.as_str(), subnet)));
     let overlaps_network = |other: &IpNet| {
         parse_network_subnets(network).any(|candidate| candidate.contains(other) || other.contains(&candidate))
     };
     local_candidates.find(|(_, subnet)| !network.config_only && overlaps_network(subnet))
+}
+
+/// Whether skep's default bridge has a subnet of this network.
+pub(super) fn overlaps_default_bridge(network: &Network, local: &LocalInventory) -> bool {
+    let mut own = local.networks.iter().filter(|it| it.name == "bridge").flat_map(parse_network_subnets);
+    own.any(|own| parse_network_subnets(network).any(|it| it.contains(&own) || own.contains(&it)))
 }
 
 fn parse_network_subnets(network: &Network) -> impl Iterator<Item = IpNet> {

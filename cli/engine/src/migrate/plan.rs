@@ -8,13 +8,14 @@
 //! - The migration is incomplete while any object is left behind, except one that nothing on this host needs.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use skep_image::Reference;
 
 use super::copies::Writers;
 use super::inventory::{DockerInventory, Image, copy_name};
 use super::local::{Drafts, LocalInventory};
-use super::{containers, networks};
+use super::{containers, networks, observed};
 use crate::blobs::BlobKind;
 use crate::containers::CreateContainer;
 use crate::docker::blob::BlobSpec;
@@ -102,6 +103,8 @@ pub struct MigrationOptions {
     pub live: bool,
     /// Start the migrated workloads that an earlier plan has seen running, and that Docker no longer runs.
     pub start: bool,
+    /// The names of the differences from Docker that the user accepts, also for later runs.
+    pub accept: Vec<String>,
 }
 
 /// The kind of a Docker object.
@@ -229,6 +232,8 @@ pub(super) struct Start {
     pub(super) after: Vec<String>,
     /// The volumes that must have Docker's data.
     pub(super) volumes: Vec<String>,
+    /// The directory with what Docker's container has written outside its mounts.
+    pub(super) layer: Option<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -260,6 +265,10 @@ pub(super) struct ContainerCreation {
     pub(super) image: Image,
     /// The volumes that must exist first.
     pub(super) volumes: Vec<String>,
+    /// What Docker Compose has asked for, if it created the container.
+    pub(super) compose_request: Option<Box<CreateContainer>>,
+    /// As in [`Start`], for a container that does not run in Docker and is not started.
+    pub(super) layer: Option<PathBuf>,
     /// `None` if the migration does not start the container.
     pub(super) start: Option<Start>,
 }
@@ -394,6 +403,11 @@ pub(super) fn build_migration_plan(
         planner.items.extend(docker.volumes.iter().map(|volume| planner.plan_volume(volume)).collect::<Vec<_>>());
     }
     if is_selected(Part::Networks) {
+        let bridge =
+            docker.networks.iter().find(|network| network.name == "bridge" && local.is_switch && local.is_bridge_idle);
+        if let Some(request) = bridge.and_then(|bridge| networks::default_bridge_request(bridge, local)) {
+            planner.items.push(Item::to_create(Kind::Network, "bridge", MigrationWork::Network(Box::new(request))));
+        }
         let user_networks = docker
             .networks
             .iter()
@@ -525,6 +539,12 @@ impl Planner<'_> {
             name,
             MigrationWork::Network(Box::new(networks::to_create_request(network, self.local))),
         );
+        if !self.is_switch
+            && !networks::is_swarm_scoped(network)
+            && networks::overlaps_default_bridge(network, self.local)
+        {
+            return plan_item.deferred();
+        }
         match networks::find_conflicting_bridge(network, self.local) {
             Some(bridge) => plan_item.with_note(format!("docker has the same addresses at {bridge} until the switch")),
             None => plan_item,
@@ -543,6 +563,9 @@ impl Planner<'_> {
         if let Some(reason) = self.find_volume_obstacle(containers::mounted_volume_names(container)) {
             return Item::not_migrated(kind, name, reason);
         }
+        if let Some(reason) = self.find_lost_protection(container) {
+            return Item::not_migrated(kind, name, reason);
+        }
         if self.local.different_containers.contains(name) {
             let reason = format!("skep's container of this name differs: skep rm -f {name}, then run this again");
             return Item::not_migrated(kind, name, reason);
@@ -556,6 +579,26 @@ impl Planner<'_> {
             (Some(_), _) => Item::already_present(kind, name),
             (None, start) => self.plan_new_container(container, start, note),
         }
+    }
+
+    /// The cause and the remedy, if a copy would lack a protection that no setting of a container can give.
+    fn find_lost_protection(&self, container: &Container) -> Option<&'static str> {
+        let is_remapped =
+            self.docker.info.first_ids().is_some() && container.host_config.userns_mode.as_deref() != Some("host");
+        if is_remapped && !self.local.remaps_ids {
+            return Some(
+                "dockerd remaps its user IDs: put that userns-remap into /etc/docker/daemon.json, where skep reads it",
+            );
+        }
+        let [own, original] =
+            [&self.local.networks, &self.docker.networks].map(|all| all.iter().find(|it| it.name == "bridge"));
+        let (own, original) =
+            own.zip(original).filter(|_| container.network_settings.networks.contains_key("bridge"))?;
+        let is_replaced = self.local.is_bridge_idle && networks::default_bridge_request(original, self.local).is_some();
+        (networks::is_default_bridge_weaker(own, original) && !(is_replaced && (self.is_switch || !self.options.start)))
+            .then_some(
+                "docker's default bridge isolates its containers: put \"icc\": false into /etc/docker/daemon.json",
+            )
     }
 
     fn plan_new_container(&self, container: &Container, start: Option<Start>, note: String) -> Item {
@@ -578,9 +621,13 @@ impl Planner<'_> {
                 format!("its network {network} is missing and will not be migrated"),
             );
         }
-        let request = Box::new(containers::to_create_request(container, self.docker));
+        let mut request = Box::new(containers::to_create_request(container, self.docker));
+        observed::make_explicit(&mut request.body, container, self.docker, self.local.remaps_ids);
+        let compose_request = self.docker.requests.get(&container.id).cloned().map(Box::new);
+        let layer =
+            self.docker.layers.get(&container.id).filter(|_| start.is_none() && !container.state.running).cloned();
         let volumes = containers::mounted_volume_names(container).map(str::to_owned).collect();
-        let creation = ContainerCreation { request, image, volumes, start };
+        let creation = ContainerCreation { request, image, volumes, compose_request, layer, start };
         let item = Item::to_create(kind, name, MigrationWork::Container(creation));
         let Some(network) = containers::user_network_names(container).find(is_overlay) else {
             return item.with_note(note);
@@ -606,9 +653,7 @@ impl Planner<'_> {
             return (None, if container.state.running { "the switch starts it" } else { "" }.to_owned());
         }
         if container.state.running {
-            let has_copies = volumes().any(|volume| self.is_volume_copied(volume));
-            let next_step = if has_copies { "run this again".to_owned() } else { format!("skep start {name}") };
-            return (None, format!("docker runs it: docker stop {name}, then {next_step}"));
+            return (None, format!("docker runs it: docker stop {name}, then run this again"));
         }
         if let Some(reason) = volumes().find_map(|volume| self.volume_in_use_reason(volume)) {
             return (None, reason);
@@ -624,6 +669,7 @@ impl Planner<'_> {
         let after = dependencies
             .filter(|(name, condition)| *condition == "service_healthy" && self.local.interrupted.contains(*name));
         let after = after.map(|(name, _)| name.to_owned()).collect();
-        (Some(Start { after, volumes: volumes().map(str::to_owned).collect() }), "it is started".to_owned())
+        let layer = self.docker.layers.get(&container.id).cloned();
+        (Some(Start { after, volumes: volumes().map(str::to_owned).collect(), layer }), "it is started".to_owned())
     }
 }

@@ -17,6 +17,9 @@ use skep_common::files::{self, Durability, FileLock};
 
 use super::containers::container_name;
 use super::inventory::DockerInventory;
+use super::layers::CopiedLayer;
+use super::observed::{Daemon, Observed};
+use crate::containers::CreateContainer;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 
@@ -39,6 +42,15 @@ pub(super) struct Saved {
     pub containers: BTreeMap<String, String>,
     /// The IDs of the local networks that the migration has created.
     pub networks: BTreeSet<String>,
+    /// By the ID of Docker's container, what it had when a run last saw it running, and the directory of its writable layer.
+    pub observed: BTreeMap<String, Observed>,
+    pub layers: BTreeMap<String, PathBuf>,
+    pub daemon: Daemon,
+    /// The names of the differences that the user has accepted.
+    pub accepted: BTreeSet<String>,
+    /// By the ID of a copy, where its files have come from, and what Docker Compose had asked for.
+    pub copied_layers: BTreeMap<String, CopiedLayer>,
+    pub requests: BTreeMap<String, CreateContainer>,
 }
 
 impl Saved {
@@ -56,7 +68,14 @@ impl Saved {
         let responses = self.responses.as_ref().ok_or_else(|| {
             Error::conflict("this host is not prepared: run `skep migrate docker` while dockerd is running")
         })?;
-        DockerInventory::read(responses)
+        let mut docker = DockerInventory::read(responses)?;
+        self.add_observations(&mut docker);
+        Ok(docker)
+    }
+
+    pub(super) fn add_observations(&self, docker: &mut DockerInventory) {
+        (docker.observed, docker.layers, docker.daemon) =
+            (self.observed.clone(), self.layers.clone(), self.daemon.clone());
     }
 }
 
@@ -81,6 +100,11 @@ impl Engine {
     pub(super) fn load_saved(&self) -> Result<Saved> {
         let saved = files::load(&self.migration_directory().join("state.json")).map_err(skep_runtime::Error::from)?;
         Ok(saved.unwrap_or_default())
+    }
+
+    /// What Docker Compose had asked for, if this container is the copy of one that it created.
+    pub(crate) fn request_under_docker(&self, container_id: &str) -> Result<Option<CreateContainer>> {
+        Ok(self.load_saved()?.requests.remove(container_id))
     }
 
     pub(super) fn edit_saved(&self, edit: impl FnOnce(&mut Saved)) -> Result<()> {

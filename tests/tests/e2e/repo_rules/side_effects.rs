@@ -63,10 +63,8 @@ fn subprocesses_are_spawned_only_in_listed_source_files() {
             "cli/engine/src/swarm/start.rs",
             "cli/worker/src/{executor/upgrade/,proxy/process.rs,volume_data/repository.rs}",
             "runtime/src/docker_paths/",
-            // buildah, gpgv, and the commands of firewalld and ufw.
+            // buildah, gpgv, and the commands of firewalld, ufw and iptables.
             "cli/engine/src/{images/build/,release/signature.rs,firewall/tool.rs}",
-            // iptables, to list `DOCKER-USER`.
-            "cli/engine/src/migrate/losses.rs",
             // Credential helpers.
             "{image/src/auth/helper,cli/client/src/credentials}.rs",
             // OCI and CDI hooks.
