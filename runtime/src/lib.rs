@@ -65,6 +65,7 @@ pub use logs::reader::{LogOptions, LogRead, LogReader};
 pub use logs::search::{LogFilter, LogPattern, LogQuery, LogSink};
 pub use logs::settings::LOG_DRIVERS;
 pub use records::details::{ContainerDetails, ContainerFiles};
+pub use records::docker_settings::is_plain_runtime;
 pub use records::list::ContainerSummary;
 pub use records::name_generator::generate_name;
 pub use records::roots::Roots;

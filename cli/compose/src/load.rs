@@ -265,7 +265,7 @@ impl Loader<'_> {
                 let (warnings, blanks) = Interpolation::interpolate_document(environment, document)?;
                 self.warnings.extend(warnings);
                 self.blanks.extend(blanks);
-                self.warnings.extend(short_syntax::unknown_volume_option_warnings(document));
+                self.warnings.extend(short_syntax::check_volume_options(document)?);
             }
             if self.defers_variables {
                 self.include_dependent_values

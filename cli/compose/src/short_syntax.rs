@@ -135,8 +135,8 @@ pub(crate) fn expand_volume(position: &Place, text: &str) -> Result<Node> {
     Ok(mount)
 }
 
-/// Returns a warning for each unknown option in a short-syntax volume. Compose ignores such options.
-pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
+/// Refuses an unknown option in a short-syntax volume, which may be a mistyped `ro`, and warns of one without effect.
+pub(crate) fn check_volume_options(document: &Node) -> Result<Vec<Warning>> {
     const KNOWN: &str = "ro rw nocopy cached consistent delegated z Z private rprivate shared rshared slave rslave";
     let services = document.get("services").and_then(Node::as_map).into_iter().flat_map(|services| &services.0);
     let volumes = services.filter_map(|service| service.value.get("volumes")?.as_list()).flatten();
@@ -144,8 +144,8 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
     for (volume, text) in volumes.filter_map(|volume| Some((volume, volume.as_text()?))) {
         for option in text.split(':').nth(2).unwrap_or_default().split(',') {
             if !option.is_empty() && !KNOWN.split(' ').any(|known_option| known_option == option) {
-                let message = format!("volume {text}: the unknown option {option:?} is ignored");
-                warnings.push(Warning { place: Some(volume.position.clone()), message });
+                let message = format!("volume {text}: unknown option {option:?}: use one of {KNOWN}");
+                return Err(Error::at(&volume.position, message));
             } else if option == "Z" && !text.starts_with(['.', '/', '~']) {
                 let message =
                     format!("volume {text}: \"Z\" is ignored: only a bind mount gets a private SELinux label");
@@ -153,7 +153,7 @@ pub(crate) fn unknown_volume_option_warnings(document: &Node) -> Vec<Warning> {
             }
         }
     }
-    warnings
+    Ok(warnings)
 }
 
 /// Expands `SOURCE[:TARGET[:PERMISSIONS]]`, or a Container Device Interface (CDI) device name, to the long syntax.

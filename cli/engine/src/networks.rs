@@ -113,9 +113,18 @@ impl Engine {
                  create --config-only and refer to them with --config-from, or use the overlay driver"
             ))),
             ("bridge" | "macvlan" | "ipvlan", _) => {
-                let spec = NetworkSpec { moves_here: is_migration, ..to_local_spec(request, driver)? };
+                let mut spec = NetworkSpec { moves_here: is_migration, ..to_local_spec(request, driver)? };
                 // Fail on an unreadable `daemon.json`, whose address pools would otherwise be silently ignored.
-                skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
+                let settings =
+                    skep_common::daemon_json::read().map_err(|error| Error::bad_argument(error.to_string()))?;
+                let defaults = settings.get("default-network-opts").and_then(|options| options[driver].as_object());
+                for (name, value) in
+                    defaults.into_iter().flatten().filter(|_| !is_migration && spec.config_from.is_none())
+                {
+                    spec.options
+                        .entry(name.clone())
+                        .or_insert(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+                }
                 let runtime = self.runtime()?;
                 let created_network = runtime.net().create_network(&spec)?;
                 runtime.journal().network("create", &created_network);

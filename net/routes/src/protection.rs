@@ -26,6 +26,12 @@ impl Protection {
         other.0.iter().all(|required| self.0.iter().any(|actual_middleware| is_as_strict(actual_middleware, required)))
     }
 
+    /// The checks for which `other` has none of the same kind.
+    #[must_use]
+    pub fn omitted_by(&self, other: &Self) -> Self {
+        Self(self.0.iter().filter(|check| !other.has_kind_of(check)).cloned().collect())
+    }
+
     /// Whether this has a check of credentials, or of the address, as `check` is.
     pub(crate) fn has_kind_of(&self, check: &Middleware) -> bool {
         self.0.iter().any(|own| check_of(own) == check_of(check))

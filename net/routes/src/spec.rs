@@ -84,6 +84,11 @@ impl RouteSpec {
         values::bracketed(self.get("host").unwrap_or_default()) + self.get("path").unwrap_or_default()
     }
 
+    /// The route's authentication and allow lists.
+    pub fn protection(&self) -> crate::Protection {
+        self.middlewares().unwrap_or_default().into_iter().collect()
+    }
+
     /// The options in canonical order, as [`from_options`](Self::from_options) takes them.
     pub fn options(&self) -> Vec<(String, String)> {
         self.options.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect()

@@ -20,6 +20,7 @@ use crate::error::{Error, Result};
 use crate::files::NetPaths;
 use crate::host::ip_forward;
 use crate::kernel::sysctl;
+use crate::model::gate::Gate;
 use crate::model::ids::{NetworkId, SandboxId};
 use crate::model::intent::FIRST_MARK;
 use crate::model::intent::{NodeIntent, OverlayIntent, SandboxIntent, ServiceIntent};
@@ -270,6 +271,7 @@ pub(crate) struct State {
     pub(crate) sandboxes: BTreeMap<SandboxId, Arc<SandboxRecord>>,
     pub(crate) node: Option<Arc<NodeRecord>>,
     pub(crate) kernel: Kernel,
+    pub(crate) gate: Arc<Gate>,
     /// For new containers: the MTU of this host's outgoing link, in octets.
     pub(crate) egress_mtu: Option<u32>,
     /// Ports are published on the real host, not in this network namespace, and were already checked there.
@@ -287,6 +289,7 @@ impl State {
             kernel: Kernel::detect(paths, &networks),
             networks: networks.into_iter().map(|network| (network.id.clone(), network)).collect(),
             sandboxes: sandboxes.iter().map(|record| (record.intent.id.clone(), Arc::clone(record))).collect(),
+            gate: Arc::default(),
             node: None,
             egress_mtu: None,
             ports_elsewhere: false,
@@ -296,7 +299,8 @@ impl State {
 
     /// A copy of the network state without the containers' records.
     pub(crate) fn without_containers(&self) -> Self {
-        Self { networks: self.networks.clone(), sandboxes: BTreeMap::new(), node: self.node.clone(), ..*self }
+        let (networks, node, gate) = (self.networks.clone(), self.node.clone(), Arc::clone(&self.gate));
+        Self { networks, sandboxes: BTreeMap::new(), node, gate, ..*self }
     }
 
     /// The records of all sandboxes, by id.

@@ -97,6 +97,20 @@ impl NetworkDefinition {
     }
 }
 
+/// Gives the default bridge the restrictions `icc` and `ip` of Docker's `daemon.json`, unless it has options of its own for them. No
+/// container is created while that file is unreadable.
+pub(crate) fn apply_daemon_settings(bridge: &mut NetworkDefinition) {
+    let settings = skep_common::daemon_json::read().unwrap_or_default();
+    if settings.get("icc").is_some_and(|icc| icc == false) && !bridge.options.contains_key(ICC) {
+        bridge.icc = false;
+        bridge.options.insert(ICC.to_owned(), "false".to_owned());
+    }
+    let address = settings.get("ip").and_then(|ip| ip.as_str()?.parse::<IpAddr>().ok());
+    if let Some(address) = address.filter(|address| !address.is_unspecified()) {
+        bridge.options.entry(BINDING.to_owned()).or_insert(address.to_string());
+    }
+}
+
 /// The prefix of containers' interface names on a network; overlays do not set one.
 pub(crate) fn interface_prefix(network: Option<&NetworkDefinition>) -> &str {
     network.and_then(|network| network.options.get(PREFIX)).map_or(PREFIX_DEFAULT, String::as_str)

@@ -97,12 +97,13 @@ impl NetworkStore {
     /// # Errors
     /// When the directory cannot be read or written, or the host's routes cannot be read.
     pub fn list(&self) -> Result<Vec<NetworkDefinition>> {
-        let networks = load_all(&self.directory)?;
-        if has_all_predefined_networks(&networks) {
-            return Ok(sort_networks(networks));
+        let mut networks = load_all(&self.directory)?;
+        if !has_all_predefined_networks(&networks) {
+            let _lock = self.lock()?;
+            networks = self.load_and_create_predefined()?;
         }
-        let _lock = self.lock()?;
-        self.load_and_create_predefined().map(sort_networks)
+        networks.iter_mut().filter(|network| network.name == PREDEFINED[0].0).for_each(options::apply_daemon_settings);
+        Ok(sort_networks(networks))
     }
 
     /// The network with this name, id, or unique prefix of an id, in that order.

@@ -222,7 +222,7 @@ fn create_container(
 /// Preparation needed whether or not libcontainer creates the container: the pre-exec plan, the cgroups, and cleanup after an earlier run.
 fn prepare_plan_and_cgroups(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<(Plan, Paths)> {
     let filter = seccomp::container_filter(config, &config.process, config.privileged)?;
-    let confinement = Confinement::for_container(config, warnings)?;
+    let confinement = Confinement::for_container(config)?;
     let pre_exec_plan = Plan::new(&config.process, config.privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&config.cgroup)?;
     let mut resources = config.resources.clone();

@@ -119,7 +119,7 @@ fn build_pre_exec_plan(config: &ExecConfig<'_>, warnings: &mut Vec<String>) -> R
     let is_privileged = config.privileged || container.privileged;
     let filter = seccomp::container_filter(container, &config.process, is_privileged)?;
     // As in Docker, warnings from the container's start are not repeated.
-    let confinement = Confinement::for_container(container, &mut Vec::new())?;
+    let confinement = Confinement::for_container(container)?;
     let pre_exec_plan = Plan::new(&config.process, is_privileged, filter, confinement, warnings)?;
     let cgroups = Paths::find(&container.cgroup)?;
     if cgroups.has_no_cgroups() && container.resources.limits != CgroupLimits::default() {

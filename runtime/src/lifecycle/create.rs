@@ -61,6 +61,7 @@ impl Runtime {
     fn create_container(&self, config: &ContainerConfig, will_start: bool) -> Result<Created> {
         let mut config = config.clone();
         network::normalise_network_mode(&mut config);
+        crate::records::docker_settings::apply_to_container(&mut config)?;
         // The cgroup parent is fixed at creation, whatever later commands are configured with.
         let parent = config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
         config.cgroup_parent = Some(normalize_cgroup_parent(parent)?);
@@ -377,6 +378,14 @@ fn create_and_lock_directory(paths: &ContainerPaths) -> Result<FileLock> {
 }
 
 impl ContainerConfig {
+    /// The settings that result from this configuration and an image's.
+    ///
+    /// # Errors
+    /// Same errors as [`Runtime::create`].
+    pub fn merged_with(&self, image: &ImageConfig) -> Result<config::ResolvedConfig> {
+        resolve::merge_with_image_config(self, image)
+    }
+
     /// Rejects a configuration that is invalid on every host and for every image.
     ///
     /// # Errors

@@ -322,6 +322,11 @@ impl Volumes {
     ) -> Result<(Volume, bool)> {
         names::check_volume_name(name).map_err(Error::InvalidVolumeName)?;
         if let Some(volume) = self.load(name)? {
+            if let Some(device) = options.get("device").filter(|it| volume.options.get("device") != Some(it)) {
+                return Err(Error::InvalidConfig(format!(
+                    "volume {name} exists, and its data is not on {device}: use another name, or save its data and remove it"
+                )));
+            }
             return Ok((volume, false));
         }
         VolumeMountSource::from_options(options)?;

@@ -131,7 +131,7 @@ fn userns_remap_in_daemon_json_sets_default_user_namespace() {
     assert!(ids(&[]) > 0);
     assert_eq!(ids(&["--userns", "host"]), 0);
     let info = skep(&["info"]);
-    assert!(info.stderr.contains("skep ignores log-opts (give containers --log-driver"), "{info}");
+    assert!(info.stderr.contains("skep ignores log-opts"), "{info}");
     assert!(info.ok().contains("  userns\n"));
     assert!(!one.skep(&["info"]).ok().contains("  userns\n"));
 }

@@ -1,4 +1,6 @@
 //! Detects drift between existing networks and volumes and their Compose definitions. No I/O.
+//!
+//! A difference is an error if the object lacks a protection of the file, or has its data elsewhere. Any other is a warning.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,17 +11,39 @@ use skep_compose::model::Texts;
 
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 use crate::docker::volume::{self, Volume};
+use crate::error::{Error, Result};
 use crate::networks::BRIDGE_OPTION;
+
+pub(crate) const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 
 /// Labels with this prefix record which tool created an object and are not part of its configuration.
 const TOOL_LABEL_PREFIX: &str = "com.docker.";
+
+/// The driver options with which a network restricts its traffic.
+pub(crate) fn protective_options(network: &CreateRequest) -> Vec<(&String, &String)> {
+    let is_protective = |(name, value): &(&String, &String)| match name.strip_prefix(BRIDGE_OPTION_PREFIX) {
+        Some("enable_icc" | "enable_ip_masquerade") => value.starts_with(['0', 'f', 'F']),
+        Some("host_binding_ipv4") => value.parse().is_ok_and(|address: IpAddr| !address.is_unspecified()),
+        Some("gateway_mode_ipv4" | "gateway_mode_ipv6") => *value == "isolated",
+        _ => false,
+    };
+    network.options.iter().flatten().filter(is_protective).collect()
+}
 
 /// A warning if an existing network differs from its definition. `remedy` says how to recreate it.
 pub(crate) fn network_drift_warning(
     desired_network: &CreateRequest,
     existing_network: &Network,
     remedy: &str,
-) -> Option<String> {
+) -> Result<Option<String>> {
+    let is_encrypted =
+        |options: &Option<Texts>| options.as_ref().is_some_and(|it| skep_cluster::model::is_encrypted(it) == Ok(true));
+    let lacks = |(name, value): (&String, &String)| {
+        existing_network.options.as_ref().and_then(|it| it.get(name)) != Some(value)
+    };
+    let is_harmful = desired_network.internal && !existing_network.internal
+        || is_encrypted(&desired_network.options) && !is_encrypted(&existing_network.options)
+        || protective_options(desired_network).into_iter().any(lacks);
     // A network gets the bridge and VXLAN driver options automatically if its definition omits them. A swarm may encrypt it too.
     let is_automatic =
         |name: &str, is_requested: bool| !is_requested && [BRIDGE_OPTION, VXLAN_OPTION, "encrypted"].contains(&name);
@@ -34,7 +58,7 @@ pub(crate) fn network_drift_warning(
         ("attachable", existing_network.scope == "swarm" && desired_network.attachable != existing_network.attachable),
         ("labels", maps_differ(desired_network.labels.as_ref(), existing_network.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("network", &existing_network.name, &drift_by_setting, remedy)
+    report_drift("network", &existing_network.name, &drift_by_setting, is_harmful, remedy)
 }
 
 /// A warning if an existing volume differs from its definition.
@@ -42,7 +66,9 @@ pub(crate) fn volume_drift_warning(
     desired_volume: &volume::CreateRequest,
     existing_volume: &Volume,
     remedy: &str,
-) -> Option<String> {
+) -> Result<Option<String>> {
+    let place = |options: &Option<Texts>| options.as_ref()?.get("device").cloned();
+    let is_harmful = place(&desired_volume.driver_opts).is_some_and(|it| Some(it) != place(&existing_volume.options));
     let setting_differences = [
         ("driver", desired_volume.driver.as_ref().is_some_and(|driver| *driver != existing_volume.driver)),
         (
@@ -51,21 +77,25 @@ pub(crate) fn volume_drift_warning(
         ),
         ("labels", maps_differ(desired_volume.labels.as_ref(), existing_volume.labels.as_ref(), is_tool_label)),
     ];
-    format_drift_warning("volume", &existing_volume.name, &setting_differences, remedy)
+    report_drift("volume", &existing_volume.name, &setting_differences, is_harmful, remedy)
 }
 
-fn format_drift_warning(
-    object_kind: &str,
+fn report_drift(
+    kind: &str,
     name: &str,
     drift_by_setting: &[(&str, bool)],
+    is_harmful: bool,
     remedy: &str,
-) -> Option<String> {
-    let differing_settings: Vec<&str> =
-        drift_by_setting.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting).collect();
-    let differing_settings = (!differing_settings.is_empty()).then(|| differing_settings.join(", "))?;
-    Some(format!(
-        "{object_kind} {name} stays as it is, though its file says otherwise ({differing_settings}): {remedy}"
-    ))
+) -> Result<Option<String>> {
+    let settings =
+        Vec::from_iter(drift_by_setting.iter().filter(|(_, differs)| *differs).map(|(setting, _)| *setting)).join(", ");
+    if is_harmful {
+        return Err(Error::conflict(format!(
+            "{kind} {name} exists without what its file asks for ({settings}): {remedy}"
+        )));
+    }
+    Ok((!settings.is_empty())
+        .then(|| format!("{kind} {name} stays as it is, though its file says otherwise ({settings}): {remedy}")))
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
@@ -174,8 +204,9 @@ mod tests {
     fn network_drift_warning_names_each_differing_setting() {
         let before = "ipam: {config: [{subnet: 10.9.0.0/24, gateway: 10.9.0.1}]}, driver_opts: {encrypted: \"\"}";
         let present = created_network(&network_request(before));
-        let warning_for =
-            |settings: &str| network_drift_warning(&network_request(settings), &present, "give it another name");
+        let warning_for = |settings: &str| {
+            network_drift_warning(&network_request(settings), &present, "give it another name").unwrap()
+        };
         assert_eq!(warning_for(before), None);
         assert_eq!(warning_for("driver_opts: {encrypted: \"\"}"), None, "its addresses may be any");
         assert_eq!(warning_for(&before.replace("10.9.0.0", "0.0.0.0")), None);
@@ -184,14 +215,23 @@ mod tests {
             (before.replace("10.9.0.0", "10.8.0.0").replace("10.9.0.1", "10.8.0.1"), "ipam"),
             (before.replace("10.9.0.1", "10.9.0.2"), "ipam"),
             (before.replace("encrypted: \"\"", "encrypted: \"false\""), "driver_opts"),
-            (format!("{before}, enable_ipv6: true, internal: true"), "enable_ipv6, internal"),
+            (format!("{before}, enable_ipv6: true"), "enable_ipv6"),
             (format!("{before}, attachable: true, driver: macvlan"), "driver, attachable"),
         ] {
             let message = warning_for(&settings).unwrap_or_default();
             assert!(message.contains(&format!("({others}): give it another name")), "{settings}: {message}");
         }
         let relabelled = CreateRequest { labels: None, ..network_request(before) };
-        assert!(network_drift_warning(&relabelled, &present, "").unwrap().contains("(labels)"));
+        assert!(network_drift_warning(&relabelled, &present, "").unwrap().unwrap().contains("(labels)"));
+        let plain = created_network(&network_request(""));
+        for protection in [
+            "internal: true",
+            "driver_opts: {encrypted: \"\"}",
+            "driver_opts: {com.docker.network.bridge.enable_icc: \"false\"}",
+        ] {
+            let error = network_drift_warning(&network_request(protection), &plain, "").unwrap_err().to_string();
+            assert!(error.contains("exists without what its file asks for"), "{error}");
+        }
     }
 
     #[test]
@@ -200,7 +240,12 @@ mod tests {
         let present = Volume { driver: "local".to_owned(), options: texts("nfs"), ..Volume::default() };
         let request =
             |value: &str| volume::CreateRequest { driver_opts: texts(value), ..volume::CreateRequest::default() };
-        assert_eq!(volume_drift_warning(&request("nfs"), &present, ""), None);
-        assert!(volume_drift_warning(&request("tmpfs"), &present, "").unwrap().contains("(driver_opts)"));
+        assert_eq!(volume_drift_warning(&request("nfs"), &present, "").unwrap(), None);
+        assert!(volume_drift_warning(&request("tmpfs"), &present, "").unwrap().unwrap().contains("(driver_opts)"));
+        let elsewhere = volume::CreateRequest {
+            driver_opts: Some(Texts::from([("device".to_owned(), ":/share".to_owned())])),
+            ..request("nfs")
+        };
+        assert!(volume_drift_warning(&elsewhere, &present, "").is_err());
     }
 }

@@ -8,7 +8,7 @@ use crate::convert::traefik::is_traefik_label;
 
 const IGNORED: &str = "ignored: it applies only in a swarm, see `skep stack deploy`";
 
-/// Returns one warning for each `x-skep` key of a service, of its secret and config entries, and of its volumes.
+/// Returns one warning for each `x-skep` key of a service, and of its secret and config entries.
 pub(super) fn ignored_key_warnings(project: &Project, service_key: &str, service: &Service) -> Vec<Warning> {
     let mut warnings = traefik_label_warnings(project, service_key, service);
     for field in service.extensions.keys() {
@@ -28,11 +28,6 @@ pub(super) fn ignored_key_warnings(project: &Project, service_key: &str, service
             if entry.extensions.on_change.is_some() {
                 warnings.push(entry_warning("on_change", IGNORED));
             }
-        }
-    }
-    for name in service.volumes.iter().filter_map(|mount| mount.source.as_deref()) {
-        if project.volumes.get(name).is_some_and(|volume| !volume.extensions.backup.is_empty()) {
-            warnings.push(project.warning(&["volumes", name, KEY, "backup"], IGNORED));
         }
     }
     warnings
@@ -92,6 +87,6 @@ volumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}
         let project = project(FILE);
         let warnings = ignored_key_warnings(&project, "db", &project.services["db"]);
         let lines: Vec<usize> = warnings.into_iter().filter_map(|warning| Some(warning.place?.line)).collect();
-        assert_eq!(lines, [4, 4, 5, 6, 9]);
+        assert_eq!(lines, [4, 4, 5, 6]);
     }
 }

@@ -65,7 +65,8 @@ pub(crate) fn accepted_keys(convert_project: impl Fn(&Project) -> Result<()>) ->
     lines
 }
 
-/// The specification keys that `convert_project` silently ignores: removing them changes neither the result nor the warnings.
+/// The keys that `convert_project` neither applies nor refuses: removing them does not change the result. Those without a warning are in
+/// parentheses.
 pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>) -> Vec<String> {
     let accepted_lines = accepted_keys(|project| convert_project(project).map(drop));
     let convert_lines = |accepted_lines: &[&str]| -> Result<RecordedCall, String> {
@@ -78,7 +79,7 @@ pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>
 
     let (mut handled_keys, mut ignored_keys, mut ancestors) =
         (BTreeSet::new(), BTreeSet::new(), Vec::<(usize, &str)>::new());
-    let mut next_index = 0;
+    let (mut next_index, mut warned_keys) = (0, BTreeSet::new());
     for (index, line) in accepted_lines.iter().enumerate() {
         let key = line.split_once(':').map(|(key, _)| key.trim_start()).filter(|key| !key.starts_with(['#', '-']));
         let Some(key) = key.filter(|_| index >= next_index) else { continue };
@@ -96,12 +97,14 @@ pub(crate) fn dropped(convert_project: impl Fn(&Project) -> Result<RecordedCall>
             Ok((other_request, _)) if other_request == request => {
                 // Only the warnings differ, so the conversion warns that it ignores this key. The warning covers the nested keys too.
                 next_index = child_lines.end;
+                warned_keys.insert(path.clone());
                 handled_keys.insert(path);
             }
             _ => _ = handled_keys.insert(path),
         }
     }
-    ignored_keys.difference(&handled_keys).cloned().collect()
+    let keys = ignored_keys.difference(&handled_keys).map(|key| format!("({key})")).chain(warned_keys);
+    keys.map(|key| key.replace("services.web.", "").replace("services.work.", "")).collect()
 }
 
 /// The line number that an error message refers to.

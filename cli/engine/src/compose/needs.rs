@@ -31,7 +31,7 @@ impl Engine {
                 existing_resource.filter(|existing_resource| !may_recreate(project, key, &request, existing_resource))
             {
                 let remedy = format!("remove it by `skep network rm {}`, or give it another name", definition.name);
-                warnings.extend(drift::network_drift_warning(&request, &existing_resource, &remedy));
+                warnings.extend(drift::network_drift_warning(&request, &existing_resource, &remedy)?);
             }
         }
         for (key, definition) in project.volumes.iter().filter(|(_, definition)| !definition.external) {
@@ -48,7 +48,7 @@ impl Engine {
                     &volume_create_request(definition, []),
                     &existing_resource,
                     &remedy,
-                ));
+                )?);
             }
         }
         Ok(warnings)

@@ -45,7 +45,7 @@ fn has_changed(request: &CreateRequest, network: &Network) -> bool {
         Some(hash) => {
             request.labels.as_ref().and_then(|labels| labels.get(INSTANCE_HASH)).is_none_or(|new_hash| new_hash != hash)
         }
-        None => drift::network_drift_warning(request, network, "").is_some(),
+        None => !matches!(drift::network_drift_warning(request, network, ""), Ok(None)),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Converts a Compose service to a container create request, with Docker Compose's names and labels. No I/O.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 
 use skep_base::interface_options::INTERFACE_OPTION;
 use skep_compose::model::{Attachment, BlockRate, Condition, Port, Service};
@@ -83,9 +84,44 @@ pub(super) fn validate_service(project: &Project, service_key: &str, warnings: &
     }
     let Some(service) = project.services.get(service_key) else { return Ok(()) };
     shared::validate_common_keys(project, service_key, service, warnings)?;
+    check_protections(project, service_key, service)?;
     warn_ignored_keys(project, service_key, service, warnings);
     warn_swarm_only_keys(project, service_key, service, warnings);
     warnings.extend(super::extensions::ignored_key_warnings(project, service_key, service));
+    Ok(())
+}
+
+/// Refuses the protections that a single host cannot give.
+fn check_protections(project: &Project, service_key: &str, service: &Service) -> Result<()> {
+    let refuse = |path: &[&str], message: &str| Err(invalid_project_error(project.key_error(path, message)));
+    let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
+    if binds.any(|bind| bind.selinux.is_some() && (bind.recursive.is_some() || bind.create_host_path == Some(false))) {
+        return refuse(
+            &["services", service_key, "volumes"],
+            "selinux cannot be combined with recursive or create_host_path",
+        );
+    }
+    for name in service.volumes.iter().filter_map(|mount| mount.source.as_deref()) {
+        if project.volumes.get(name).is_some_and(|volume| !volume.extensions.backup.is_empty()) {
+            let message = "only a swarm makes these backups: use `skep stack deploy`, or move the key to a file that only the swarm gets";
+            return refuse(&["volumes", name, skep_compose::extensions::KEY, "backup"], message);
+        }
+    }
+    for (section, files, definitions) in
+        [("secrets", &service.secrets, &project.secrets), ("configs", &service.configs, &project.configs)]
+    {
+        for file in files {
+            let path = definitions.get(&file.source).and_then(|definition| definition.file.as_ref());
+            let Some((path, mode)) = path.zip(file.mode) else { continue };
+            if std::fs::metadata(path).is_ok_and(|status| status.mode() & !mode.0 & 0o006 != 0) {
+                let message = format!(
+                    "{path} is mounted with its own mode, which gives others more than {:o}: run chmod on it, or remove `mode`",
+                    mode.0
+                );
+                return refuse(&["services", service_key, section], &message);
+            }
+        }
+    }
     Ok(())
 }
 
@@ -117,11 +153,6 @@ fn warn_ignored_keys(project: &Project, service_key: &str, service: &Service, wa
                 project.warning(&["services", service_key, field], "ignored: it applies only to Windows containers"),
             );
         }
-    }
-    let mut binds = service.volumes.iter().filter_map(|volume| volume.bind.as_ref());
-    if binds.any(|bind| bind.selinux.is_some() && (bind.recursive.is_some() || bind.create_host_path == Some(false))) {
-        let message = "recursive and create_host_path are ignored when selinux is set";
-        warnings.push(project.warning(&["services", service_key, "volumes"], message));
     }
     for (section, files, definitions) in
         [("secrets", &service.secrets, &project.secrets), ("configs", &service.configs, &project.configs)]

@@ -221,9 +221,34 @@ mod tests {
         Ok((requests.join("\n"), warnings.iter().map(Warning::to_string).collect()))
     }
 
+    /// A stack applies all of them, as the tests of `stack config` show.
     #[test]
-    fn single_host_compose_ignores_no_key_silently() {
-        // A single host has only one publish mode, and port names are informational.
-        assert_eq!(dropped(requests_for), ["services.web.ports.mode", "services.web.ports.name"]);
+    fn single_host_compose_has_a_class_for_every_key_of_x_skep() {
+        let schema: serde_json::Value =
+            serde_json::from_str(include_str!("../../../../docs/reference/x-skep.schema.json")).unwrap();
+        let keys =
+            |kind: &str| Vec::from_iter(schema["definitions"][kind]["properties"].as_object().unwrap().keys().cloned());
+        // No route is served, and one container has no peers, updates or drains.
+        let harmless = "affinity after anti_affinity autoscale cron endpoint_balance endpoint_idle_timeout max_unavailable rebalance \
+            rebalance_parallelism restart_max_delay rollback_progress_deadline routes single stop_drain update_canary \
+            update_progress_deadline volume_affinity volume_on_drain source on_change type";
+        let (refused, all) = ("backup", ["service", "port", "secret", "config", "volume"].map(keys).concat());
+        all.iter()
+            .for_each(|key| assert!(key == refused || harmless.split(' ').any(|it| it == key), "{key} has no class"));
+        let text = "services: {db: {image: i, volumes: ['data:/data']}}\nvolumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}";
+        let error = requests_for(&crate::compose::fixture::project(text)).unwrap_err().to_string();
+        assert!(error.contains("x-skep.backup: only a swarm makes these backups"), "{error}");
+    }
+
+    #[test]
+    fn single_host_compose_ignores_only_harmless_keys() {
+        // The class of each key: `up` applies it, refuses it, or it is listed here, because ignoring it costs no protection.
+        let harmless = "(ports.mode) (ports.name) configs.page.labels configs.page.name configs.page.template_driver \
+            secrets.key.driver secrets.key.driver_opts secrets.word.labels secrets.word.name \
+            secrets.word.template_driver cpu_count cpu_percent develop ports.app_protocol volumes.volume.labels \
+            deploy.endpoint_mode deploy.labels deploy.mode deploy.placement deploy.resources.reservations.cpus \
+            deploy.resources.reservations.generic_resources deploy.restart_policy.delay \
+            deploy.restart_policy.window deploy.rollback_config deploy.update_config";
+        assert_eq!(dropped(requests_for).join(" "), harmless);
     }
 }

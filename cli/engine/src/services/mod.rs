@@ -231,9 +231,29 @@ impl Swarm {
             .chain(check::cpu_limit_warning(&spec))
             .chain(balancing_warning)
             .chain(routing_warning)
+            .chain(self.firewall_warnings(&ServiceSpec::default(), &spec).await?)
             .chain(warning.map(|warning| warning.to_string()))
             .collect();
         Ok((spec, warnings))
+    }
+
+    /// Says what this node's firewall does with the ports that a service gains.
+    async fn firewall_warnings(&self, previous_spec: &ServiceSpec, spec: &ServiceSpec) -> Result<Vec<String>> {
+        let ports_of = |spec: &ServiceSpec| {
+            let to_host_port = |port: &skep_cluster::api::PortConfig| {
+                let protocol = port.protocol().as_str_name().rsplit('_').next()?.parse().ok()?;
+                Some((
+                    port.host_ip.parse().unwrap_or(crate::firewall::ANY_ADDRESS),
+                    port.published_port.try_into().ok()?,
+                    protocol,
+                ))
+            };
+            std::collections::BTreeSet::from_iter(
+                spec.endpoint.iter().flat_map(|it| &it.ports).filter_map(to_host_port),
+            )
+        };
+        let (engine, new_ports) = (self.engine().clone(), &ports_of(spec) - &ports_of(previous_spec));
+        crate::blocking::run_blocking(move || engine.prepare_firewall(new_ports)).await
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
@@ -363,7 +383,11 @@ impl Swarm {
         let update_order_warning =
             check::start_first_warning(spec).filter(|_| check::start_first_warning(&current_spec).is_none());
         let balancing_warning = self.load_balancing_warning(&current_spec, spec).await?;
-        let routing_warning = self.route_warning(&current_spec, spec).await?;
+        let routing_warning = self
+            .route_warning(&current_spec, spec)
+            .await?
+            .into_iter()
+            .chain(self.firewall_warnings(&current_spec, spec).await?);
         if digest_pinning.with_previous_auth && !digest_pinning.with_auth {
             let name = current_spec.annotations.clone().unwrap_or_default().name;
             copy_registry_auth(spec, require_previous_spec(service, &name)?);

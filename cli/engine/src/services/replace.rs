@@ -72,6 +72,7 @@ impl Swarm {
                 .chain(check::cpu_limit_warning(&spec))
                 .chain(balancing_warning)
                 .chain(unserved_route_warning)
+                .chain(self.firewall_warnings(&current_spec, &spec).await?)
                 .chain(digest_warning),
         );
         Ok((spec, warnings))

@@ -1,7 +1,7 @@
 //! Adds routes to a service and removes them.
 
 use skep_cluster::api::ServiceSpec;
-use skep_routes::{Severity, Tls};
+use skep_routes::{RouteSpec, Severity, Tls};
 
 use super::edit::{Change, upsert_in_place};
 use crate::client::Swarm;
@@ -103,7 +103,17 @@ pub(super) fn edit_routes(routes: &mut Vec<String>, change: &Change<String, Stri
         )));
     }
     routes.retain(|route| !removed_names.contains(&route_name(route)));
-    upsert_in_place(routes, to_canonical_routes(&change.added)?, |old, new| route_name(old) == route_name(new));
+    let added = to_canonical_routes(&change.added)?;
+    let protection = |route: &String| route.parse::<RouteSpec>().map(|route| route.protection()).unwrap_or_default();
+    for (old, new) in routes.iter().flat_map(|old| added.iter().map(move |new| (old, new))) {
+        let (name, omitted) = (route_name(old), protection(old).omitted_by(&protection(new)));
+        if name == route_name(new) && !omitted.is_empty() {
+            return Err(Error::conflict(format!(
+                "route {name} would lose {omitted}: repeat that option, or add --route-rm {name} to drop it"
+            )));
+        }
+    }
+    upsert_in_place(routes, added, |old, new| route_name(old) == route_name(new));
     Ok(())
 }
 
@@ -124,6 +134,17 @@ mod tests {
         };
         assert_eq!(edit("", "b:80 host=A,target=81"), "a:81 a/api:90 b:80");
         assert_eq!(edit("A", ""), "a/api:90");
+        let mut routes = list("a:80,basic-auth=users,allow=10.0.0.0/8");
+        let mut replace =
+            |removed, added| edit_routes(&mut routes, &Change { removed: list(removed), added: list(added) });
+        assert!(
+            replace("", "a:80,compress,allow=10.0.0.0/8")
+                .unwrap_err()
+                .to_string()
+                .contains("would lose basic-auth=users:")
+        );
+        replace("", "a:81,basic-auth=others,allow=10.1.0.0/16").unwrap();
+        replace("a", "a:80").unwrap();
         assert_eq!(edit("a/api:90", ""), "a:80");
         assert_eq!(edit("b", ""), "cannot remove route \"b\": the service's spec has only a, a/api");
         assert_eq!(edit("", "b:80 b:81"), "duplicate route b: remove one");

@@ -19,8 +19,9 @@ impl Swarm {
     ) -> Result<Vec<String>> {
         let new_service = with_spec(current_service.cloned().unwrap_or_default(), spec.clone());
         let old_service = current_service.cloned().map(Service::from);
-        let mut warnings = self.backup_target_warnings(new_backup_targets(old_service.as_ref(), &new_service)).await?;
-        warnings.extend(old_service.iter().flat_map(|old_service| removed_policy_warnings(old_service, &new_service)));
+        let mut warnings = Vec::from_iter(
+            old_service.iter().flat_map(|old_service| removed_policy_warnings(old_service, &new_service)),
+        );
         let is_placed_alike = |old: &Service| {
             old.spec.task.container.mounts == new_service.spec.task.container.mounts
                 && (&old.spec.task.placement, &old.spec.mode)
@@ -53,9 +54,7 @@ impl Swarm {
         let current = BTreeMap::from_iter(current.map(|it| (it.spec.annotations.name.clone(), it)));
         let changes =
             Vec::from_iter(services.iter().map(|service| (current.get(&service.spec.annotations.name), service)));
-        let mut warnings = self
-            .backup_target_warnings(changes.iter().flat_map(|(old, new)| new_backup_targets(*old, new)).collect())
-            .await?;
+        let mut warnings = Vec::new();
         if services.iter().any(Service::has_volumes) {
             warnings.extend(self.client().check_volumes(specs, removed, Vec::new()).await?);
         }
@@ -72,19 +71,6 @@ impl Swarm {
     pub async fn volume_problems(&self, names_or_ids: &[String]) -> Result<Vec<String>> {
         Ok(self.client().check_volumes(Vec::new(), Vec::new(), names_or_ids.to_vec()).await?)
     }
-
-    async fn backup_target_warnings(&self, backup_targets: BTreeSet<String>) -> Result<Vec<String>> {
-        let mut warnings = Vec::new();
-        for target in backup_targets {
-            warnings.extend(self.volume_backup_warning(&target).await?);
-        }
-        Ok(warnings)
-    }
-}
-
-fn new_backup_targets(old_service: Option<&Service>, new_service: &Service) -> BTreeSet<String> {
-    let targets_of = |service: &Service| BTreeSet::from_iter(service.spec.backups.iter().map(|it| it.target.clone()));
-    &targets_of(new_service) - &old_service.map(targets_of).unwrap_or_default()
 }
 
 /// One warning for each volume that stays mounted but loses its last backup policy. A rollback or an older stack file can cause this.

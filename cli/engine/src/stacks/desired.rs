@@ -5,6 +5,7 @@ use skep_compose::{Project, Warning};
 
 use super::{NAMESPACE, addresses, backups, extensions, routes, spec};
 use crate::blobs::BlobKind;
+use crate::compose::drift::{self, BRIDGE_OPTION_PREFIX};
 use crate::compose::shared::{invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
 use crate::docker::mount::Driver;
@@ -41,7 +42,7 @@ impl DesiredStack {
 pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     let (mut desired, mut warnings) = (DesiredStack::default(), Vec::new());
     addresses::validate_static_addresses(project)?;
-    add_networks(project, &mut desired);
+    add_networks(project, &mut desired)?;
     let routes = routes::routes_by_service(project)?;
     let route_secrets: Vec<String> = routes.values().flatten().flat_map(|route| route.secrets()).collect();
     add_secrets_and_configs(project, &route_secrets, &mut desired)?;
@@ -61,7 +62,7 @@ pub(super) fn build_desired_stack(project: &Project) -> Result<DesiredStack> {
     Ok(desired)
 }
 
-fn add_networks(project: &Project, desired_stack: &mut DesiredStack) {
+fn add_networks(project: &Project, desired_stack: &mut DesiredStack) -> Result<()> {
     let is_network_used = |key: &String| project.services.values().any(|service| service.networks.contains_key(key));
     for (key, definition) in project.networks.iter().filter(|(key, _)| is_network_used(key)) {
         if !definition.external {
@@ -69,10 +70,17 @@ fn add_networks(project: &Project, desired_stack: &mut DesiredStack) {
             // Without swarm scope, a bridge would be created on this host only.
             let scope = Some("swarm".to_owned());
             let mut request = CreateRequest { scope, ..to_network_request(definition, labels, "overlay") };
+            let protections = drift::protective_options(&request);
+            if let Some((option, _)) =
+                protections.into_iter().find(|(option, _)| option.starts_with(BRIDGE_OPTION_PREFIX))
+            {
+                let message = format!("an overlay cannot keep the protection of {option}: remove it");
+                return Err(invalid_project_error(project.key_error(&["networks", key, "driver_opts"], message)));
+            }
             // Compose files written for a single host specify the `bridge` driver, which is the default there.
             if request.driver == "bridge" {
                 "overlay".clone_into(&mut request.driver);
-                let is_bridge_option = |option: &String| option.starts_with("com.docker.network.bridge.");
+                let is_bridge_option = |option: &String| option.starts_with(BRIDGE_OPTION_PREFIX);
                 request.options.get_or_insert_default().retain(|option, _| !is_bridge_option(option));
                 let message = "not in a swarm: it is an overlay, which spans nodes, without a bridge's options";
                 desired_stack.warnings.push(project.warning(&["networks", key, "driver"], message).to_string());
@@ -86,6 +94,7 @@ fn add_networks(project: &Project, desired_stack: &mut DesiredStack) {
     desired_stack
         .networks
         .sort_by_key(|request| request.ipam.iter().flat_map(|ipam| &ipam.config).flatten().next().is_none());
+    Ok(())
 }
 
 fn add_secrets_and_configs(
@@ -149,13 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn stack_deploy_ignores_no_compose_key_silently() {
+    fn stack_deploy_ignores_only_harmless_compose_keys() {
         let convert = |project: &Project| -> Result<RecordedCall> {
             let mut desired = build_desired_stack(project)?;
             let warnings = std::mem::take(&mut desired.warnings);
             Ok((format!("{desired:?}"), warnings))
         };
-        assert_eq!(dropped(convert), [""; 0]);
+        // The class of each key: a stack applies it, refuses it, or it is listed here, because ignoring it costs no protection.
+        let harmless = "annotations attach build cgroup cpu_count cpu_percent cpu_period cpu_rt_period cpu_rt_runtime \
+            cpu_shares depends_on.db.restart develop device_cgroup_rules domainname expose gpus.capabilities \
+            gpus.options links mac_address networks.front.gw_priority networks.front.priority oom_kill_disable \
+            ports.app_protocol pull_policy uts volumes.volume.labels \
+            deploy.resources.reservations.devices.capabilities deploy.resources.reservations.devices.options";
+        assert_eq!(dropped(convert).join(" "), harmless);
     }
 
     #[test]

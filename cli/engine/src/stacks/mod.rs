@@ -219,6 +219,7 @@ impl Swarm {
         let pinned_images = built_images::assign(project, &images_by_service, &mut desired);
         let misplaced_warnings = routes::misplaced_label_warnings(project);
         if !misplaced_warnings.is_empty() && self.reads_traefik_labels().await? {
+            routes::check_misplaced_middlewares(project)?;
             desired.warnings.extend(misplaced_warnings);
         }
         let pruned_services =

@@ -375,7 +375,7 @@ pub(super) fn build_stack_plan(
     for mut request in desired_stack.networks {
         match state.networks.get(&request.name).filter(|network| network.scope == "swarm") {
             Some(existing_object) => {
-                plan.warnings.extend(drift::network_drift_warning(&request, existing_object, &remedy))
+                plan.warnings.extend(drift::network_drift_warning(&request, existing_object, &remedy)?)
             }
             None => {
                 reserve_static_addresses(&mut request, &desired_stack.services);

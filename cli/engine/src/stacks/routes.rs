@@ -50,6 +50,25 @@ pub(super) fn route_secrets(spec: &ServiceSpec) -> BTreeSet<String> {
     routes.flat_map(|route| route.secrets()).collect()
 }
 
+/// Refuses a middleware among the labels of containers, if the service has a router that would be served without it.
+pub(super) fn check_misplaced_middlewares(project: &Project) -> Result<()> {
+    for (key, service) in &project.services {
+        let Some(deploy) =
+            service.deploy.as_ref().filter(|it| it.labels.keys().any(|name| name.starts_with("traefik.")))
+        else {
+            continue;
+        };
+        let is_lost = |name: &&String| {
+            name.starts_with("traefik.") && name.ends_with(".middlewares") && !deploy.labels.contains_key(*name)
+        };
+        if let Some(name) = service.labels.keys().find(is_lost) {
+            let message = format!("the proxy does not read the labels of containers: move {name} to deploy.labels");
+            return Err(invalid_project_error(project.key_error(&["services", key, "labels"], message)));
+        }
+    }
+    Ok(())
+}
+
 /// One warning for each service with Traefik labels that only its containers get.
 pub(super) fn misplaced_label_warnings(project: &Project) -> Vec<String> {
     const IGNORED: &str = "the proxy does not read Traefik labels of containers: move them to deploy.labels";

@@ -74,7 +74,7 @@ pub(super) fn to_service_spec(
         name: Some(qualify_name(service_key)),
         labels: Some(with_labels(&deploy_section.labels, [namespace, (IMAGE, image.as_str())])),
         task_template: TaskSpec {
-            container_spec: Some(to_container_spec(project, service_key, service, warnings)?),
+            container_spec: Some(to_container_spec(project, service_key, service)?),
             resources: Some(to_resource_requirements(service)),
             restart_policy: to_restart_policy(service),
             placement: Some(to_placement(project, service_key, service, &deploy_section.placement)?),
@@ -115,12 +115,7 @@ pub(super) fn image_name(project: &Project, service_key: &str, service: &Service
     shared::image_name_for_service(&project.usual_name, service_key, service)
 }
 
-fn to_container_spec(
-    project: &Project,
-    service_key: &str,
-    service: &Service,
-    warnings: &mut Vec<Warning>,
-) -> Result<ContainerSpec> {
+fn to_container_spec(project: &Project, service_key: &str, service: &Service) -> Result<ContainerSpec> {
     let validate_namespace_mode = |field: &str, mode: &Option<String>| match mode.as_deref() {
         Some(mode) if mode.starts_with("service:") || mode.starts_with("container:") => {
             let message = "tasks may be on different nodes, and share nothing with others";
@@ -136,7 +131,7 @@ fn to_container_spec(
     let mounts =
         service.volumes.iter().map(|volume| to_docker_mount(project, volume, (NAMESPACE, project.name.as_str())));
     let mounts = mounts
-        .chain(service.tmpfs.iter().filter_map(|text| parse_tmpfs(project, service_key, text, warnings)))
+        .chain(service.tmpfs.iter().map(|text| parse_tmpfs(project, service_key, text)).collect::<Result<Vec<_>>>()?)
         .collect();
     let mut labels = with_labels(&service.labels, [(NAMESPACE, project.name.as_str())]);
     labels.extend(service.volumes.iter().filter_map(to_relabel_label));
@@ -202,9 +197,9 @@ fn to_docker_hook(hook: &model::Hook) -> Hook {
     }
 }
 
-/// Parses `PATH[:OPTIONS]`. Tasks support `size` and `mode`, and options that restate the defaults. With any other
-/// option the mount is omitted, as `docker stack` omits every `tmpfs`.
-fn parse_tmpfs(project: &Project, service_key: &str, text: &str, warnings: &mut Vec<Warning>) -> Option<Mount> {
+/// Parses `PATH[:OPTIONS]`. Tasks support `size` and `mode`, and options that restate the defaults. Any other
+/// is refused, because without the mount its files would go to the disk.
+fn parse_tmpfs(project: &Project, service_key: &str, text: &str) -> Result<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     let mut tmpfs_options = model::Tmpfs::default();
     let is_default_option = |option: &&str| matches!(*option, "" | "rw" | "noexec" | "nosuid" | "nodev");
@@ -219,16 +214,14 @@ fn parse_tmpfs(project: &Project, service_key: &str, text: &str, warnings: &mut 
             _ => None,
         };
         if parse_result.is_none() {
-            let message = format!(
-                "{target} is not mounted: a service's tmpfs takes only size and mode. Remove the option {option:?}"
-            );
-            warnings.push(project.warning(&["services", service_key, "tmpfs"], message));
-            return None;
+            let message =
+                format!("a service's tmpfs takes only size and mode: remove the option {option:?} of {target}");
+            return Err(invalid_project_error(project.key_error(&["services", service_key, "tmpfs"], message)));
         }
     }
     let (mount_type, target) = ("tmpfs".to_owned(), target.to_owned());
     let mount = model::Mount { r#type: mount_type, target, tmpfs: Some(tmpfs_options), ..model::Mount::default() };
-    Some(to_docker_mount(project, &mount, (NAMESPACE, project.name.as_str())))
+    Ok(to_docker_mount(project, &mount, (NAMESPACE, project.name.as_str())))
 }
 
 /// Builds the file target of a secret or config with all fields as `inspect` will report them, so that changes can be detected.
@@ -550,7 +543,6 @@ mod tests {
         for (keys, expected) in [
             ("scale: 2\ndeploy: {replicas: 3}", "services.web.deploy.replicas: ignored: scale has"),
             ("mem_limit: 1g\ndeploy: {resources: {limits: {memory: 2g}}}", "services.web.mem_limit: ignored"),
-            ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: /tmp is not mounted"),
             ("deploy: {mode: global, replicas: 3}", "services.web.deploy.replicas: it is left out: each node"),
             ("restart: always\ndeploy: {restart_policy: {condition: none}}", "services.web.restart: not in a swarm"),
         ] {
@@ -563,6 +555,9 @@ mod tests {
     #[test]
     fn compose_keys_unsupported_in_swarm_are_reported_with_line() {
         for (keys, expected) in [
+            ("tmpfs: \"/tmp:nosuid,exec\"", "services.web.tmpfs: a service's tmpfs takes only size and mode"),
+            ("runtime: runsc", "services.web.runtime: tasks use skep's own runtime"),
+            ("cpu_quota: 5000", "services.web.cpu_quota: tasks would have no limit"),
             ("volumes_from: [\"container:x\"]", "services.web.volumes_from: tasks may be on different nodes"),
             ("network_mode: \"container:x\"", "services.web.network_mode: tasks may be on different nodes"),
             ("platform: arm", "services.web.platform: invalid platform \"arm\""),

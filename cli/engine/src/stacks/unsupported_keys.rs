@@ -1,7 +1,7 @@
 //! Checks a Compose service for keys that a swarm does not support.
 //!
-//! Such a key is an error if the service would differ from its file, and a warning if it would only lack a feature. Both name the key and
-//! its line.
+//! Such a key is an error if the service would lose a protection or differ from its file, and a warning if it would only lack a feature.
+//! Both name the key and its line.
 
 use skep_compose::model::Service;
 use skep_compose::{ImagePolicy, Project, Warning};
@@ -12,10 +12,15 @@ use crate::error::Result;
 
 /// Unsupported keys that are rejected, because ignoring them would change the service's meaning.
 const REJECTED_KEYS: &[(&str, &str)] = &[
+    ("blkio_config", "there are no such limits for tasks"),
+    ("cgroup_parent", "the limits of that cgroup would not apply to tasks: use deploy.resources.limits"),
+    ("cpu_quota", "tasks would have no limit: use deploy.resources.limits.cpus"),
+    ("cpuset", "tasks would have no limit: use deploy.resources.limits.cpus"),
     ("credential_spec", "it applies only to Windows containers"),
     ("external_links", "there are no links in a swarm: put both services on a network that is external"),
     ("pre_start", "tasks have no pre-start hooks: make it a service of its own, and let this one depend on it"),
     ("provider", "a service must run containers"),
+    ("storage_opt", "there are no such limits for tasks"),
     ("use_api_socket", "mount /var/run/docker.sock as a volume"),
     ("volumes_from", "tasks may be on different nodes: name the volumes"),
 ];
@@ -24,18 +29,14 @@ const REJECTED_KEYS: &[(&str, &str)] = &[
 const IGNORED_KEYS: &[(&str, &str)] = &[
     ("annotations", "this key is ignored, since tasks do not support annotations; use labels"),
     ("attach", "it is for `skep compose up`: see `skep service logs`"),
-    ("blkio_config", "there are no such limits for tasks"),
     ("cgroup", "tasks use the default cgroup namespace mode"),
-    ("cgroup_parent", "tasks use the swarm's cgroup parent"),
     ("container_name", "tasks are called after their service, which others find by this name, too"),
     ("cpu_count", "it applies only to Windows containers"),
     ("cpu_percent", "it applies only to Windows containers"),
     ("cpu_period", "use deploy.resources.limits.cpus"),
-    ("cpu_quota", "use deploy.resources.limits.cpus"),
     ("cpu_rt_period", "there are no such limits for tasks"),
     ("cpu_rt_runtime", "there are no such limits for tasks"),
     ("cpu_shares", "use deploy.resources.reservations.cpus"),
-    ("cpuset", "there are no such limits for tasks"),
     ("device_cgroup_rules", "use devices"),
     ("domainname", "use a hostname with a domain"),
     (
@@ -46,7 +47,6 @@ const IGNORED_KEYS: &[(&str, &str)] = &[
     ("mac_address", "the swarm assigns the addresses of tasks"),
     ("oom_kill_disable", "the OOM killer cannot be disabled for tasks"),
     ("runtime", "tasks use the default runtime"),
-    ("storage_opt", "there are no such limits for tasks"),
     ("uts", "tasks have their own UTS namespace"),
 ];
 
@@ -82,6 +82,10 @@ pub(super) fn check_unsupported_keys(
     let has_key = |field: &str| project.place(&["services", service_key, field]).is_some();
     if let Some((field, message)) = REJECTED_KEYS.iter().find(|(field, _)| has_key(field)) {
         return Err(invalid_project_error(project.key_error(&["services", service_key, field], message)));
+    }
+    if service.runtime.as_deref().is_some_and(|runtime| !skep_runtime::is_plain_runtime(runtime)) {
+        let message = "tasks use skep's own runtime, and would lack this one's isolation";
+        return Err(invalid_project_error(project.key_error(&["services", service_key, "runtime"], message)));
     }
     for (field, message) in IGNORED_KEYS.iter().filter(|(field, _)| has_key(field)) {
         warnings.push(project.warning(&["services", service_key, field], format!("not in a swarm: {message}")));

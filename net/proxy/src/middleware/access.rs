@@ -11,12 +11,13 @@ use crate::refusal::Refusal;
 const BAD_HOST: Refusal = Refusal(StatusCode::INTERNAL_SERVER_ERROR, "This host is not allowed.\n");
 
 pub(super) fn check_address(allow_list: &AllowList, call: &Call<'_>) -> Answer {
-    let http_exchange = call.exchange;
-    // Without an IP strategy, Traefik checks the connection's peer address even if the peer is a trusted front proxy.
-    let is_traefik_router = http_exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
-    let default_address = if is_traefik_router { http_exchange.connection.client } else { http_exchange.origin.client };
-    let text = match source::address(&allow_list.strategy, default_address, call) {
-        Some(address) if contains_address(&allow_list.networks, address) => return None,
+    let (exchange, is_listed) = (call.exchange, |address| contains_address(&allow_list.networks, address));
+    // Without an IP strategy, Traefik tests the connection's peer, even a trusted front. The client must be listed too, or a list with
+    // the front in it would admit everybody.
+    let is_traefik_router = exchange.route.as_ref().is_some_and(|route| route.matcher.priority.is_some());
+    let peer = Some(exchange.connection.client).filter(|peer| is_traefik_router && !is_listed(*peer));
+    let text = match source::address(&allow_list.strategy, peer.unwrap_or(exchange.origin.client), call) {
+        Some(address) if is_listed(address) => return None,
         Some(_) => "Your address is not allowed.\n",
         None => "No trusted front has named your address.\n",
     };

@@ -38,6 +38,14 @@ async fn ip_strategy_reads_forwarded_header_only_from_trusted_proxy() {
 }
 
 #[tokio::test]
+async fn allow_list_that_contains_the_load_balancer_does_not_admit_everybody() {
+    let proxy = proxy_with("ipallowlist sourceRange=127.0.0.1,10.0.0.1").await;
+    trust_the_client(&proxy);
+    check(&proxy.get("a.test", "X-Forwarded-For: 192.0.2.1\r\n").await, &[" 403 "]);
+    check(&proxy.get("a.test", "X-Forwarded-For: 10.0.0.1\r\n").await, &[" 200 "]);
+}
+
+#[tokio::test]
 async fn rate_limit_has_separate_bucket_per_source_criterion() {
     for (criterion, name, values) in [
         ("", "X-Forwarded-For", ["fd00::1", "fd00::2", "fd00:0:0:1::1"]),

@@ -22,7 +22,7 @@ pub fn is_enabled() -> bool {
 }
 
 /// The profile to execute a container's programs with. The default one is loaded where the kernel does not have it yet.
-pub(super) fn resolve_profile(requested_profile: &AppArmor, warnings: &mut Vec<String>) -> Result<Option<String>> {
+pub(super) fn resolve_profile(requested_profile: &AppArmor) -> Result<Option<String>> {
     let profile_name = match requested_profile {
         AppArmor::Unconfined => return Ok(None),
         AppArmor::Default => DEFAULT,
@@ -55,17 +55,12 @@ pub(super) fn resolve_profile(requested_profile: &AppArmor, warnings: &mut Vec<S
             "the AppArmor profile {profile_name:?} is not loaded: load it with apparmor_parser"
         )));
     }
-    match load_default() {
-        Ok(()) => Ok(Some(DEFAULT.to_owned())),
-        // This host is itself a confined container that may not load profiles.
-        Err(error) => {
-            warnings.push(format!(
-                "the AppArmor profile {DEFAULT} cannot be loaded ({error}): the container runs without AppArmor \
-                     confinement"
-            ));
-            Ok(None)
-        }
-    }
+    load_default().map(|()| Some(DEFAULT.to_owned())).map_err(|error| {
+        KernelError::Config(format!(
+            "the AppArmor profile {DEFAULT} cannot be loaded ({error}): allow this host to load profiles, or pass \
+             --security-opt apparmor=unconfined"
+        ))
+    })
 }
 
 /// Loads the default profile, replacing an older version of it also for the containers that are running.

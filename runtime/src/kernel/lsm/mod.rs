@@ -44,8 +44,8 @@ impl Confinement {
     ///
     /// # Errors
     /// The container requests a profile or label that this host does not support.
-    pub(crate) fn for_container(config: &KernelConfig, warnings: &mut Vec<String>) -> Result<Option<Self>> {
-        let security_label = match apparmor::resolve_profile(&config.apparmor, warnings)? {
+    pub(crate) fn for_container(config: &KernelConfig) -> Result<Option<Self>> {
+        let security_label = match apparmor::resolve_profile(&config.apparmor)? {
             Some(profile) => SecurityLabel::AppArmor(profile),
             None if !config.label.is_empty() => SecurityLabel::Selinux(config.label.clone()),
             None => return Ok(None),

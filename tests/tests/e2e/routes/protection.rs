@@ -27,8 +27,9 @@ fn edit_opens_a_route_with_a_warning_and_rollback_keeps_its_protection() {
     site.create("web", &format!("--route web.internal:80,{OFFICE}"));
     site.wait(one, WEB, 403);
     assert_eq!(route_field(one, "web.internal", "Protection").unwrap(), OFFICE);
+    skep(one, "service update -d --route-add web.internal:80,compress web").fails_saying(1, &[OFFICE, "--route-rm"]);
     assert_warns(
-        skep(one, "service update -d --route-add web.internal:80,compress web"),
+        skep(one, "service update -d --route-rm web.internal --route-add web.internal:80,compress web"),
         &["web.internal becomes open", OFFICE],
     );
     site.wait(one, WEB, 200);
