@@ -60,8 +60,7 @@ fn compose_loader_accepts_unusual_syntax_that_docker_compose_accepts() {
     assert_eq!(service.sysctls["a"], "c");
     assert!(refused("# nothing").contains("empty compose file"));
 
-    let unknown = with(&[("/p/compose.yaml", &web("volumes: ['/a:/a:roz']"))]).unwrap();
-    assert!(unknown.warnings[0].message.contains("\"roz\" is ignored"));
+    assert!(refused(&web("volumes: ['/a:/a:roz']")).contains("unknown option \"roz\""));
     let private = with(&[(
         "/p/compose.yaml",
         "services: {web: {image: a, volumes: ['a:/a:Z', 'a:/b:z', '/c:/c:Z']}}\nvolumes: {a: {}}",

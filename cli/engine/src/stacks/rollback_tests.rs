@@ -87,7 +87,9 @@ impl Model {
                     names.push(step.name);
                 }
                 StepRequest::Network(request) => {
-                    let network = Network { id, name: request.name, scope: "swarm".to_owned(), ..Network::default() };
+                    let (name, internal, options) = (request.name, request.internal, request.options);
+                    let network =
+                        Network { id, name, internal, options, scope: "swarm".to_owned(), ..Network::default() };
                     self.state.networks.insert(step.name, network);
                 }
                 StepRequest::Blob(kind, spec, _) => self.store_blob(kind, &spec),
