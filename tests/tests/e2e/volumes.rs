@@ -62,9 +62,9 @@ fn bind_backed_volume_exposes_host_directory_and_rm_keeps_its_files() {
     assert_eq!(fs::read_to_string(host_dir.join("copy")).unwrap(), "content");
     assert_eq!(node.skep(&["volume", "inspect", "-f", "{{.Labels.a}} {{.Options.o}}", "export"]).ok(), "b bind");
 
-    // An existing volume keeps its options, and symlinks cannot lead a subpath out of it.
+    // An existing volume does not stand in for one on another device, and symlinks cannot lead a subpath out of it.
     let other = ["run", "--rm", "--mount", "source=export,target=/data,volume-opt=type=tmpfs,volume-opt=device=x"];
-    assert_eq!(node.skep(&[&other[..], &["busybox", "cat", "/data/part/deep/file"]].concat()).ok(), "content");
+    node.skep(&[&other[..], &["busybox", "true"]].concat()).fails_saying(125, &["its data is not on x"]);
     for subpath in ["out", "none"] {
         let refused =
             node.skep(&["run", "--rm", "--mount", &mount(&format!(",volume-subpath={subpath}")), "busybox", "ls"]);
