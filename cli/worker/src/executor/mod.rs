@@ -153,6 +153,8 @@ struct Networks {
     /// This node's address, while the managers ask for a probe of ESP, and that probe.
     probe_address: Option<std::net::Ipv4Addr>,
     esp_probe: Option<skep_net::EspProbe>,
+    /// The probe's result in the last report.
+    esp_result: Option<String>,
     /// The desired network state for which the routing mesh's ports were last reserved.
     reserved_intent: Option<NodeIntent>,
     /// Whether a host process listens on a published port at a loopback address.
@@ -517,16 +519,14 @@ impl Executor for NodeExecutor {
 
     async fn network_news(&self) {
         loop {
-            // Cancel safe: both arms only wait.
-            tokio::select! {
-                () = self.state.standalone_changed.notified() => {}
+            // Cancel safe: all arms only wait.
+            let has_changed: fn(&ExecutorState) -> bool = tokio::select! {
+                () = self.state.standalone_changed.notified() => listeners::standalone_ports_changed,
+                () = tokio::time::sleep(network::ESP_PROBE_INTERVAL) => network::esp_result_changed,
                 () = self.state.proxy.wait_for_report_change() => return,
-            }
+            };
             let executor_state = Arc::clone(&self.state);
-            if run_on_blocking_pool(move || Ok(listeners::standalone_ports_changed(&executor_state)))
-                .await
-                .unwrap_or_default()
-            {
+            if run_on_blocking_pool(move || Ok(has_changed(&executor_state))).await.unwrap_or_default() {
                 return;
             }
         }

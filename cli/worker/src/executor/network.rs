@@ -139,12 +139,18 @@ pub(super) fn build_network_report(executor: &ExecutorState) -> NetworkReport {
     let listening_ports = listeners::listening_ports_to_report(executor);
     let failures =
         executor.lock_networks().lacked.iter().map(|(id, reason)| (id.to_string(), reason.clone())).collect();
-    NetworkReport {
-        listened: listening_ports,
-        failures,
-        proxy_error: executor.proxy.error(),
-        esp_probe: probe_esp(executor),
-    }
+    let esp_probe = probe_esp(executor);
+    executor.lock_networks().esp_result.clone_from(&esp_probe);
+    NetworkReport { listened: listening_ports, failures, proxy_error: executor.proxy.error(), esp_probe }
+}
+
+/// A join waits for the probe, so it must not depend on the heartbeat period.
+pub(super) const ESP_PROBE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Runs a round of the probe, if there is one, and says whether its result has yet to be reported.
+pub(super) fn esp_result_changed(executor: &ExecutorState) -> bool {
+    let result = probe_esp(executor);
+    result != executor.lock_networks().esp_result
 }
 
 /// Runs a round of the probe if the managers ask for one. Returns why this node cannot encrypt, which is empty if it can.
