@@ -50,7 +50,7 @@ fn swarm_switches_its_running_overlays_to_encryption_only_after_a_probe() {
     two.namespace.tool(&["nft", "delete table ip provider"]).unwrap();
     run("swarm update --encrypt").ok();
     assert_eq!(mesh_packets(&lab), (true, false));
-    let peer = skep(two, &format!("exec {} hostname", container_of(two, "pair"))).ok();
+    let peer = skep(two, &format!("exec {} hostname -i", container_of(two, "pair"))).ok();
     let download = format!("exec {} wget -q -T 10 -O /dev/null http://{peer}/busybox", container_of(one, "pair"));
     wait_until(LIMIT, "large packets on the old overlay", || run(&download).success().map_err(|it| it.to_string()));
     assert_eq!(run("service ps -q web pair").ok(), tasks);
