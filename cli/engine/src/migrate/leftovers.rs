@@ -26,15 +26,17 @@ pub(super) fn remove_rules(bridges: &[String]) -> crate::Result<()> {
         PROGRAMS.into_iter().flat_map(|program| ["raw", "nat", "filter"].map(|table| (program, table)))
     {
         for rule in list_rules(program, table).iter().filter(|rule| !rule.contains('"')) {
-            let words = Vec::from_iter(rule.split(' ').skip(1));
-            let is_dockers = match (table, words[0]) {
+            let arguments = Vec::from_iter(rule.split(' ').skip(1));
+            let is_dockers = match (table, arguments[0]) {
                 ("raw", "PREROUTING") | ("nat", "POSTROUTING") => true,
                 (_, chain) => chain.starts_with("DOCKER") && chain != "DOCKER-USER",
             };
             if is_dockers
-                && words.windows(2).any(|it| ["-i", "-o"].contains(&it[0]) && bridges.iter().any(|name| name == it[1]))
+                && arguments
+                    .windows(2)
+                    .any(|it| ["-i", "-o"].contains(&it[0]) && bridges.iter().any(|name| name == it[1]))
             {
-                tool::run(program, &[&["-w", "5", "-t", table, "-D"], &words[..]].concat())?;
+                tool::run(program, &[&["-w", "5", "-t", table, "-D"], &arguments[..]].concat())?;
             }
         }
     }

@@ -41,6 +41,9 @@ fn swarm_switches_its_running_overlays_to_encryption_only_after_a_probe() {
     run("service create -d --name pair --mode global --network old busybox httpd -f -h /bin").ok();
     wait_running(one, "pair", 2);
     let tasks = run("service ps -q web pair").ok();
+    let peer = skep(two, &format!("exec {} hostname -i", container_of(two, "pair"))).ok();
+    let download = format!("exec {} timeout 30 wget -qO /dev/null http://{peer}/busybox", container_of(one, "pair"));
+    run(&download).ok();
     assert_eq!(mesh_packets(&lab), (false, true));
 
     let firewall = "table ip provider { chain input { type filter hook input priority 0; ip protocol 50 drop; }; }";
@@ -50,8 +53,6 @@ fn swarm_switches_its_running_overlays_to_encryption_only_after_a_probe() {
     two.namespace.tool(&["nft", "delete table ip provider"]).unwrap();
     run("swarm update --encrypt").ok();
     assert_eq!(mesh_packets(&lab), (true, false));
-    let peer = skep(two, &format!("exec {} hostname -i", container_of(two, "pair"))).ok();
-    let download = format!("exec {} wget -q -T 10 -O /dev/null http://{peer}/busybox", container_of(one, "pair"));
     wait_until(LIMIT, "large packets on the old overlay", || run(&download).success().map_err(|it| it.to_string()));
     assert_eq!(run("service ps -q web pair").ok(), tasks);
 
