@@ -185,6 +185,9 @@ def real_client(d):
         return is_rate_difference(d)
     chain = d.case.header("x-forwarded-for").replace("::ffff:", "").replace(":4000", "")
     client = [FRONT, *(entry for entry in re.findall("[^, ]+", chain) if entry != FRONT)][-1]
+    if d.case.site.name == "allow-front" and d.is_refused(403):
+        # The list has only the front, and not its client.
+        return client != FRONT
     is_client = d.is_in("(task|auth).x-real-ip|auth.x-forwarded-for") and d.ours == client
     is_scheme = d.field == "auth.x-forwarded-proto" and d.ours == d.case.header("x-forwarded-proto")
     is_secure = d.case.header("x-forwarded-proto") == "https"
