@@ -8,24 +8,21 @@
 //! Its base layers are retained meanwhile, even if the base image is removed.
 
 use std::io::Read;
-use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use crate::config::ConfigDocument;
 use crate::digest::{Digest, ImageId};
 use crate::load::LoadError;
 use crate::reference::Reference;
-use crate::stage::{LayerStream, stage};
-use crate::store::{GcRoots, ImageRecord, ImageStore, WorkDir};
+use crate::store::{ImageStore, Layer};
+use crate::workspace::Workspace;
 
 /// An image under construction.
 #[derive(Debug)]
 pub struct Draft {
-    store: ImageStore,
-    work: WorkDir,
-    gc_roots: GcRoots,
-    diff_ids: Vec<Digest>,
+    workspace: Workspace,
+    base_image: Option<ImageId>,
+    layers: Vec<Layer>,
 }
 
 impl Draft {
@@ -34,63 +31,28 @@ impl Draft {
     /// # Errors
     /// If there is no such image, or the store cannot be written.
     pub fn new(store: &ImageStore, base_image: Option<&ImageId>) -> Result<Draft, LoadError> {
-        store.remove_stale_work_dirs()?;
-        let work_dir = store.create_work_dir()?;
-        let mut gc_roots = GcRoots::default();
-        gc_roots.images.extend(base_image.copied());
-        store.protect_from_gc(&work_dir, &gc_roots)?;
-        let mut diff_ids = Vec::new();
-        if let Some(base_image) = base_image {
-            // Read the base image's layers only after adding the image to the garbage collection roots. In the opposite order, the image
-            // could be deleted between the two steps.
-            diff_ids.extend(store.image(base_image)?.layers.iter().map(|layer| layer.diff_id));
-        }
-        gc_roots.layers.extend(&diff_ids);
-        store.protect_from_gc(&work_dir, &gc_roots)?;
-        Ok(Draft { store: store.clone(), work: work_dir, gc_roots, diff_ids })
+        let workspace = Workspace::new(store)?;
+        let layers = base_image.map(|id| workspace.hold_image(id)).transpose()?.unwrap_or_default().layers;
+        Ok(Draft { workspace, base_image: base_image.copied(), layers })
     }
 
-    /// Adds a layer from a tar archive (plain, gzip or zstd) with OCI whiteouts (`.wh.NAME`, `.wh..wh..opq`). It is
-    /// unpacked while being read and also stored unmodified. Returns its diff ID.
+    /// Adds a layer, as [`Workspace::add_layer`] stores it. Returns its diff ID.
     ///
     /// # Errors
-    /// The archive is unreadable or fails the checks applied to pulled layers, or the store cannot be written.
+    /// The same errors as [`Workspace::add_layer`].
     pub fn add_layer(&mut self, archive: impl Read) -> Result<Digest, LoadError> {
-        let layer_index = self.diff_ids.len();
-        let [blob_path, directory] =
-            ["blob", "layer"].map(|name| self.work.path().join(format!("{name}-{layer_index}")));
-        let mut layer_stream =
-            LayerStream::new(archive, Some(&blob_path), None, Arc::default())?.with_eager_writeback();
-        let staged_layer = stage(&mut layer_stream, &directory)
-            .map_err(|error| LoadError::from_stage_error(&format!("{}", layer_index + 1), error))?;
-        self.gc_roots.layers.insert(staged_layer.diff_id);
-        self.gc_roots.blobs.insert(staged_layer.blob);
-        self.store.protect_from_gc(&self.work, &self.gc_roots)?;
-        staged_layer.install_if_missing(&self.store)?;
-        self.diff_ids.push(staged_layer.diff_id);
-        Ok(staged_layer.diff_id)
+        let layer = self.workspace.add_layer(&(self.layers.len() + 1).to_string(), archive)?;
+        let diff_id = layer.diff_id;
+        self.layers.push(layer);
+        Ok(diff_id)
     }
 
-    /// Stores the image under the given names, moving any that belong to another image.
-    ///
-    /// `configuration` is the document of the OCI image specification (`config.md`) with docker's additions; its
-    /// `rootfs` is filled in here. [`ImageStore::configuration`] has that of the base.
+    /// Stores the image, as [`Workspace::store_image`] does. [`ImageStore::configuration`] has the configuration of the base.
     ///
     /// # Errors
-    /// The configuration cannot be understood, or the store cannot be written.
-    pub fn finish(self, mut configuration: Map<String, Value>, names: &[Reference]) -> Result<ImageId, LoadError> {
-        configuration.insert("rootfs".to_owned(), json!({"type": "layers", "diff_ids": self.diff_ids}));
-        let bytes = Value::Object(configuration).to_string().into_bytes();
-        let id = ImageId(Digest::of(&bytes));
-        ConfigDocument::parse(&id.0, &bytes).map_err(LoadError::Config)?;
-        let mut gc_roots = self.gc_roots;
-        gc_roots.blobs.insert(id.0);
-        self.store.protect_from_gc(&self.work, &gc_roots)?;
-        self.store.put_blob_if_missing(&self.work, &id.0, &bytes, true)?;
-        let parent = gc_roots.images.first().copied();
-        let record = ImageRecord { blobs: gc_roots.blobs, layers: self.diff_ids, parent, ..ImageRecord::default() };
-        self.store.commit_image(&id, record, names)?;
-        Ok(id)
+    /// The same errors as [`Workspace::store_image`].
+    pub fn finish(self, configuration: Map<String, Value>, names: &[Reference]) -> Result<ImageId, LoadError> {
+        self.workspace.store_image(configuration, &self.layers, self.base_image, names)
     }
 }
 
@@ -99,6 +61,8 @@ impl Draft {
 mod tests {
     use std::fs;
     use std::os::unix::fs::FileTypeExt;
+
+    use serde_json::json;
 
     use super::*;
 

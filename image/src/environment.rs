@@ -68,13 +68,6 @@ impl Environment {
         Some(directory.join("config.json"))
     }
 
-    /// Whether the variables name a credentials file that does not exist, as before the first login.
-    #[must_use]
-    pub fn names_missing_credentials(&self) -> bool {
-        let explicit_docker_config = || self.docker_config.as_ref().and_then(|_| self.docker_config_file());
-        self.registry_auth_file.clone().or_else(explicit_docker_config).is_some_and(|path| !path.exists())
-    }
-
     /// The user's own counterpart of `/etc/containers`, if the environment locates it.
     pub(crate) fn containers_config_directory(&self) -> Option<PathBuf> {
         let config = self.config_directory.clone().or_else(|| Some(self.home.as_ref()?.join(".config")))?;

@@ -39,6 +39,7 @@ mod search;
 mod stage;
 mod store;
 mod unpack;
+mod workspace;
 
 pub use auth::{
     AuthError, CredentialFiles, LoginOptions, LoginOutcome, LogoutOutcome, check_login, login, logout, stored_login,
@@ -66,5 +67,9 @@ pub use registries::{Registries, RegistriesError};
 pub use registry::{Credentials, RegistryError, RegistrySettings, SearchResult, Timeouts};
 pub use save::{SaveError, SavedImage, save, save_without_layers};
 pub use search::search;
-pub use store::{Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StoreError};
+pub use store::{
+    Image, ImageStore, ImageUser, IndexVersion, Layer, Lease, Removed, StepResult, StoreError, StoredStep,
+    overlay_lowers,
+};
 pub use unpack::{UnpackError, decompress, padded_gzip_decoder, padded_zstd_decoder};
+pub use workspace::{HeldImage, Workspace};

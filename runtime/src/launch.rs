@@ -36,6 +36,9 @@ pub(crate) struct Launch {
     /// Whether the container is a swarm task.
     #[serde(default)]
     pub(crate) is_task: bool,
+    /// Whether the container is a build step, which ends when the client that started it disconnects.
+    #[serde(default)]
+    pub(crate) is_build_step: bool,
     pub(crate) stdin_open: bool,
     pub(crate) stdin_once: bool,
     /// The number of the container's stop signal.

@@ -18,7 +18,7 @@ use crate::wait::try_until;
 
 /// The client of Debian's docker.io.
 const DEBIANS: &str = "/usr/bin/docker";
-/// The `PATH` of a node's clients, in which `skep api` also finds `buildah`.
+/// The `PATH` of a node's clients.
 const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Docker's Engine API on a node, served until this is dropped.

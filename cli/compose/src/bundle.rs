@@ -175,7 +175,7 @@ pub(crate) fn check_bind_sources(Loaded { project, warnings }: &mut Loaded) -> R
 }
 
 /// The host paths that the enabled services mount, each with its key path.
-fn bind_sources(project: &Project) -> Vec<(String, &Node)> {
+pub(crate) fn bind_sources(project: &Project) -> Vec<(String, &Node)> {
     let mut host_paths = Vec::new();
     for key in project.services.keys() {
         let mounts = project.service_source(key).and_then(|service| service.get("volumes")?.as_list());

@@ -52,7 +52,7 @@ pub(crate) use load::load_env_files;
 pub use load::{Loaded, Request, load};
 pub use local::LocalProject;
 pub use location::{Error, Place, Result, Warning};
-pub use project::{Project, Source, is_valid_project_name, restarts_with};
+pub use project::{Project, Source, is_valid_project_name, project_name_from_directory, restarts_with};
 pub use pulls::ImagePolicy;
 
 /// Environment variables by name.

@@ -1,12 +1,16 @@
 //! Loads a project from the files of this machine. No other module of the crate reads the disk or the standard input.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use skep_common::input::{self, FILE_BYTES_MAX};
 
+use crate::bundle::bind_sources;
+use crate::node::Origin;
+use crate::paths::normalize_path;
 use crate::text::decode;
-use crate::{Bundle, Config, Environment, Error, Loaded, Request, Result};
+use crate::{Bundle, Config, Environment, Error, Loaded, Project, Request, Result};
 
 /// The file name that selects the standard input.
 const STDIN: &str = "-";
@@ -30,6 +34,8 @@ pub struct LocalProject {
     pub is_raw: bool,
     /// The caller's environment variables.
     pub environment: Environment,
+    /// The standard input, once a load has read it.
+    pub stdin: OnceLock<Vec<u8>>,
 }
 
 impl LocalProject {
@@ -62,7 +68,7 @@ impl LocalProject {
     /// # Errors
     /// A file cannot be read or is invalid.
     pub fn load(&self) -> Result<Loaded> {
-        self.load_with(crate::load)
+        self.load_with(crate::load).and_then(check_linked_binds)
     }
 
     /// Loads the project, and reads `env_file` and `label_file` only for [`Self::services`] and their dependencies.
@@ -70,14 +76,14 @@ impl LocalProject {
     /// # Errors
     /// Same errors as [`Self::load`], or a selected service does not exist.
     pub fn load_selected(&self) -> Result<Loaded> {
-        self.load_with(crate::load::load_selected)
+        self.load_with(crate::load::load_selected).and_then(check_linked_binds)
     }
 
     fn load_with(&self, load: fn(&Request<'_>) -> Result<Loaded>) -> Result<Loaded> {
         let mut loaded_project = self.with_request(load)?;
         // Store absolute paths, because `compose ls` may run in another directory.
         for file in loaded_project.project.files.iter_mut().filter(|file| file.as_path() != Path::new(STDIN)) {
-            *file = absolute(file)?;
+            *file = self.absolute(file)?;
         }
         Ok(loaded_project)
     }
@@ -118,31 +124,36 @@ impl LocalProject {
         crate::load_env_files(&mut self.environment, &directory, &env_files, &read_text)
     }
 
+    /// Makes a path absolute as Docker Compose does: from `$PWD`, which keeps the names of symlinks, and with `..` removed as text.
+    ///
+    /// # Errors
+    /// The working directory no longer exists.
+    pub fn absolute(&self, path: &Path) -> Result<PathBuf> {
+        let unresolved = |error| Error::new(format!("cannot resolve the path {path:?}: {error}"));
+        let is_current = |pwd: &&Path| pwd.is_absolute() && fs::canonicalize(pwd).ok() == std::env::current_dir().ok();
+        let pwd = self.environment.get("PWD").map(Path::new).filter(is_current).unwrap_or(Path::new("."));
+        Ok(normalize_path(&std::path::absolute(pwd.join(path)).map_err(unresolved)?))
+    }
+
     fn absolute_env_files(&self) -> Result<Vec<PathBuf>> {
-        self.env_files.iter().map(|file| absolute(file)).collect()
+        self.env_files.iter().map(|file| self.absolute(file)).collect()
     }
 
     fn project_directory(&self) -> Result<PathBuf> {
         let first_file_dir = self.files.first().and_then(|file| file.parent());
-        let directory =
-            self.directory.as_deref().or(first_file_dir).filter(|directory| !directory.as_os_str().is_empty());
-        let directory = absolute(directory.unwrap_or(Path::new(".")))?;
-        // The project is named after its directory, so `..` must be resolved.
-        Ok(match directory.file_name() {
-            Some(_) => directory,
-            None => fs::canonicalize(&directory).unwrap_or(directory),
-        })
+        self.absolute(self.directory.as_deref().or(first_file_dir).unwrap_or(Path::new(".")))
     }
 
     fn with_request<T>(&self, load: fn(&Request<'_>) -> Result<T>) -> Result<T> {
         // The standard input can be read only once.
-        let stdin_bytes = match self.files.iter().any(|file| file == Path::new(STDIN)) {
-            true => input::read(io::stdin(), FILE_BYTES_MAX)
-                .map_err(|error| Error::new(format!("cannot read the standard input: {error}")))?,
-            false => Vec::new(),
+        if self.stdin.get().is_none() && self.files.iter().any(|file| file == Path::new(STDIN)) {
+            let bytes = input::read(io::stdin(), FILE_BYTES_MAX);
+            self.stdin.set(bytes.map_err(|error| Error::new(format!("cannot read the standard input: {error}")))?).ok();
+        }
+        let read_file_or_stdin = |path: &Path| match self.stdin.get().filter(|_| path == Path::new(STDIN)) {
+            Some(bytes) => Ok(decode(bytes)),
+            None => read_text(&self.absolute(path).map_err(io::Error::other)?),
         };
-        let read_file_or_stdin =
-            |path: &Path| if path == Path::new(STDIN) { Ok(decode(&stdin_bytes)) } else { read_text(path) };
         load(&Request {
             files: self.files.clone(),
             directory: self.project_directory()?,
@@ -157,8 +168,38 @@ impl LocalProject {
     }
 }
 
-fn absolute(path: &Path) -> Result<PathBuf> {
-    std::path::absolute(path).map_err(|error| Error::new(format!("cannot resolve the path {path:?}: {error}")))
+impl Project {
+    /// Reads files in the syntax of `.env`, which may refer to the project's variables.
+    ///
+    /// # Errors
+    /// A file cannot be read or has an invalid line.
+    pub fn read_variable_files(&self, paths: &[String]) -> Result<Environment> {
+        let mut variables = Environment::new();
+        for path in paths {
+            let text = read_text(path.as_ref()).map_err(|error| crate::load::file_open_error(path.as_ref(), &error))?;
+            crate::dotenv::parse_env_file(path, &text, &self.environment, &mut variables, &mut Vec::new())?;
+        }
+        Ok(variables)
+    }
+}
+
+/// Refuses a source such as `../data` that is missing beside a symlinked project directory, but exists beside the symlink's target. The
+/// container would otherwise start with an empty directory.
+fn check_linked_binds(loaded: Loaded) -> Result<Loaded> {
+    let project @ Project { directory, .. } = &loaded.project;
+    let target = fs::canonicalize(directory).unwrap_or_else(|_| directory.clone());
+    for (key, node) in bind_sources(project).into_iter().filter(|(_, node)| node.origin == Origin::RelativePath) {
+        let source = Path::new(node.as_text().unwrap_or_default());
+        let mut bases = directory.ancestors().zip(target.ancestors());
+        let other = bases.find_map(|(base, target_base)| Some(target_base.join(source.strip_prefix(base).ok()?)));
+        if let Some(other) = other.filter(|other| other.exists() && !source.exists()) {
+            let (source, other) = (source.display(), other.display());
+            let message =
+                format!("{key}: {source} does not exist, but {other} does: write the absolute path that you mean");
+            return Err(Error::at(&node.position, message));
+        }
+    }
+    Ok(loaded)
 }
 
 fn read_text(path: &Path) -> io::Result<String> {

@@ -141,7 +141,7 @@ fn is_local_build_context(context: &str) -> bool {
 }
 
 /// Removes `.` and `..` lexically.
-fn normalize_path(path: &Path) -> PathBuf {
+pub(crate) fn normalize_path(path: &Path) -> PathBuf {
     let mut normalized_path = PathBuf::new();
     for component in path.components() {
         match component {

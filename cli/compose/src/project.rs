@@ -450,8 +450,9 @@ fn with_same_profile_dependencies(
     selected_services
 }
 
-/// The default project name for a directory.
-pub(crate) fn project_name_from_directory(directory: &Path) -> String {
+/// The name of a project in this directory, unless something else names it.
+#[must_use]
+pub fn project_name_from_directory(directory: &Path) -> String {
     normalize_project_name(&directory.file_name().unwrap_or_default().to_string_lossy())
 }
 

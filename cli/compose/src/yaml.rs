@@ -159,8 +159,8 @@ impl<'a> YamlReader<'a> {
             Event::Alias(anchor) => return self.resolve_alias(anchor, depth, &position),
             Event::Scalar(text, style, anchor, tag) => {
                 let has_str_tag = tag.as_deref().is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "str");
-                let is_null = style == ScalarStyle::Plain && !has_str_tag && is_null_literal(&text);
-                let value = if is_null { Value::Null } else { Value::Text(text.into_owned()) };
+                let literal = read_literal(&text).filter(|_| style == ScalarStyle::Plain && !has_str_tag);
+                let value = literal.unwrap_or_else(|| Value::Text(text.into_owned()));
                 (anchor, tag, value)
             }
             Event::SequenceStart(anchor, tag) => (anchor, tag, Value::List(self.read_list(depth + 1)?)),
@@ -206,8 +206,8 @@ impl<'a> YamlReader<'a> {
         loop {
             let (key, position) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
-                // A key is read as text, even if the same literal would be null as a value.
-                (Event::Scalar(key, _, 0, _), position) if is_null_literal(&key) => (key.into_owned(), position),
+                // A key is read as text, even if the same literal would be null or a boolean as a value.
+                (Event::Scalar(key, _, 0, _), position) if read_literal(&key).is_some() => (key.into_owned(), position),
                 (event, position) => match self.node_from_event(event, position.clone(), depth)?.value {
                     Value::Text(key) => (key, position),
                     _ => return Err(Error::at(&position, "yaml: a key must be text, not a list or a mapping")),
@@ -245,8 +245,14 @@ fn apply_merge_key(map: &mut Map, source: Node) -> Result<()> {
     }
 }
 
-fn is_null_literal(text: &str) -> bool {
-    matches!(text, "" | "~" | "null" | "Null" | "NULL")
+/// The value of an unquoted null or boolean, as Docker Compose reads it. A number stays as it is written, because Compose would change
+/// the version `1.10` and the password `0123`.
+fn read_literal(text: &str) -> Option<Value> {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
+        "True" | "TRUE" | "False" | "FALSE" => Some(Value::Text(text.to_ascii_lowercase())),
+        _ => None,
+    }
 }
 
 fn merge_mark_of_tag(tag: Option<&Tag>) -> MergeMark {

@@ -7,7 +7,6 @@ mod commit;
 mod complete_archive;
 pub(crate) mod compressed;
 mod distribution;
-mod dockerfile;
 mod history;
 pub(crate) mod layer_usage;
 mod list;
@@ -26,7 +25,7 @@ use skep_image::{
 use skep_runtime::Subject;
 
 pub use self::archive::{LoadImages, SaveImages};
-pub use self::build::{BuildImage, BuildStreams};
+pub use self::build::{BuildAccess, BuildImage, CancellationToken};
 pub use self::commit::{CommitContainer, ImportImage};
 pub use self::distribution::Distribution;
 pub use self::list::ListImages;
@@ -44,10 +43,8 @@ pub use complete_archive::require_complete_archive;
 pub(crate) use compressed::decompress_archive;
 #[doc(hidden)]
 pub use compressed::decompress_verified_archive;
-pub use skep_buildkit::{
-    BuildKit, BuildPlace, BuildProgress, BuildRelay, BuildResult, BuildSecret, BuildSession, BuildStep, BuildTarget,
-    StepCount, StepOutput,
-};
+pub use skep_builder::{BuildProgress, BuildSecret, BuildStep, StepCount, StepOutput};
+pub use skep_buildkit::{BuildKit, BuildPlace, BuildRelay, BuildResult, BuildSession, BuildTarget};
 
 /// When to pull the image for a new container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -60,7 +60,8 @@ impl Kind {
             Self::Volume => volume_totals(usage),
             Self::BuildCache => {
                 let size = usage.build_cache.iter().map(|cache| cache.size).sum();
-                Totals { active: 0, total: usage.build_cache.len(), reclaimable: size, size }
+                let reclaimable = usage.build_cache.iter().filter(|cache| !cache.shared).map(|cache| cache.size).sum();
+                Totals { active: 0, total: usage.build_cache.len(), reclaimable, size }
             }
         }
     }
@@ -158,7 +159,7 @@ impl Engine {
             usage.volumes = self.list_volumes_with_usage(&containers)?;
         }
         if includes_kind(Kind::BuildCache) {
-            usage.build_cache = self.build_cache_usage().into_iter().collect();
+            usage.build_cache = self.build_cache_usage()?;
         }
         if includes_kind(Kind::Container) {
             usage.containers = containers;

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::deprecated::ContentTrust;
-use crate::parse::filter::Filter;
+use crate::parse::filter::{self, Filter};
 
 /// How a build may be shown.
 pub(crate) const PROGRESS: [&str; 5] = ["auto", "plain", "tty", "quiet", "rawjson"];
@@ -67,7 +67,7 @@ pub(crate) struct Build {
     /// Write the image ID to the file
     #[arg(long, value_name = "string")]
     pub iidfile: Option<String>,
-    /// Isolation of "RUN" instructions from the host ("oci", "chroot")
+    /// Isolation technology (no effect: every "RUN" instruction runs in a container)
     #[arg(long, value_name = "string")]
     pub isolation: Option<String>,
     /// Set metadata for an image
@@ -151,11 +151,11 @@ pub(crate) struct Build {
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS]")]
 pub(crate) struct Prune {
-    /// Remove all unused build cache, not just dangling ones
+    /// Remove all unused build cache (no effect: that is the default)
     #[arg(short, long)]
     pub all: bool,
-    /// What docker's `config.json` says of every prune: there is no flag for it.
-    #[arg(skip)]
+    /// Provide filter values (e.g., "until=24h")
+    #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
     pub filter: Vec<Filter>,
     /// Do not prompt for confirmation
     #[arg(short, long)]

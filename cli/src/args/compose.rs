@@ -4,7 +4,11 @@ use clap::{Args, Subcommand};
 
 use super::ListFlags;
 use super::container::{CopyFlags, EnvFlags};
+use crate::parse::filter::{self, Filter};
 use crate::parse::options;
+
+/// The values of `ps --status`.
+pub(crate) const STATUSES: [&str; 7] = ["paused", "restarting", "removing", "running", "dead", "created", "exited"];
 
 /// `compose`
 #[derive(Debug, Args)]
@@ -16,6 +20,12 @@ pub(crate) struct Compose {
     /// When to print colours ("auto", "always", "never")
     #[arg(long, value_name = "string", default_value = "auto", value_parser = ["auto", "always", "never"], hide_possible_values = true)]
     pub ansi: String,
+    /// Run in backward compatibility mode (no effect: "deploy" always applies, and names keep their hyphens)
+    #[arg(long)]
+    pub compatibility: bool,
+    /// Control max parallelism (no effect: images are pulled and built one at a time)
+    #[arg(long, value_name = "int")]
+    pub parallel: Option<i64>,
     /// How to show progress.
     #[command(flatten)]
     pub progress: Progress,
@@ -87,15 +97,15 @@ pub(crate) enum Command {
     /// Push service images
     Push(Push),
     /// Restart service containers
-    Restart(Stop),
+    Restart(Restart),
     /// Removes stopped service containers
     Rm(Remove),
     /// Run a one-off command on a service
-    Run(Run),
+    Run(Box<Run>),
     /// Scale services
     Scale(Scale),
     /// Start services
-    Start(Services),
+    Start(Start),
     /// Stop services
     Stop(Stop),
     /// Display the running processes
@@ -106,6 +116,8 @@ pub(crate) enum Command {
     Up(Box<Up>),
     /// Show the Docker Compose version that skep is compatible with
     Version(Version),
+    /// Block until the containers of the services stop, and exit with their highest exit code
+    Wait(Wait),
 }
 
 /// `compose version`
@@ -127,6 +139,12 @@ pub(crate) struct Build {
     /// Set build-time variables for services
     #[arg(long, value_name = "list")]
     pub build_arg: Vec<String>,
+    /// Flags of Compose's first version, which have no effect
+    #[arg(long = "parallel", aliases = ["compress", "force-rm", "no-rm"], hide = true)]
+    pub obsolete: bool,
+    /// Set the memory limit of build steps
+    #[arg(short, long, value_name = "bytes")]
+    pub memory: Option<String>,
     /// Do not use cache when building the image
     #[arg(long)]
     pub no_cache: bool,
@@ -142,6 +160,12 @@ pub(crate) struct Build {
     /// Suppress the build output
     #[arg(short, long)]
     pub quiet: bool,
+    /// SSH agent socket or keys to expose to the builds (format: "default|<id>[=<socket>|<key>[,<key>]]")
+    #[arg(long, value_name = "list")]
+    pub ssh: Vec<String>,
+    /// Also build the services' dependencies
+    #[arg(long)]
+    pub with_dependencies: bool,
     /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
@@ -160,15 +184,27 @@ pub(crate) struct Config {
     /// Print the image names, one per line
     #[arg(long)]
     pub images: bool,
+    /// Print the network names, one per line
+    #[arg(long)]
+    pub networks: bool,
     /// Don't interpolate environment variables
     #[arg(long)]
     pub no_interpolate: bool,
+    /// Save to this file instead of printing
+    #[arg(short, long, value_name = "string")]
+    pub output: Option<String>,
+    /// Print the profile names, one per line
+    #[arg(long)]
+    pub profiles: bool,
     /// Only validate the configuration, don't print anything
     #[arg(short, long)]
     pub quiet: bool,
     /// Print the service names, one per line
     #[arg(long)]
     pub services: bool,
+    /// Print the volume names, one per line
+    #[arg(long)]
+    pub volumes: bool,
     /// Services to include regardless of their profiles
     #[arg(value_name = "SERVICE")]
     pub named: Vec<String>,
@@ -180,6 +216,9 @@ pub(crate) struct Config {
     override_usage = "[OPTIONS] SERVICE:SRC_PATH DEST_PATH|-\n       skep compose cp [OPTIONS] SRC_PATH|- SERVICE:DEST_PATH"
 )]
 pub(crate) struct Copy {
+    /// Include containers created by the run command
+    #[arg(long)]
+    pub all: bool,
     /// How.
     #[command(flatten)]
     pub flags: CopyFlags,
@@ -222,6 +261,9 @@ pub(crate) struct Create {
     /// Scale SERVICE to NUM instances. Overrides the scale setting in the Compose file if present
     #[arg(long, value_name = "SERVICE=NUM", value_parser = parse_scale_flag)]
     pub scale: Vec<(String, u64)>,
+    /// Assume "yes" as the answer to all prompts (no effect: there are none)
+    #[arg(short, long)]
+    pub yes: bool,
     /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub services: Vec<String>,
@@ -330,6 +372,9 @@ pub(crate) struct Logs {
     /// Follow log output
     #[arg(short, long)]
     pub follow: bool,
+    /// Index of the container if service has multiple replicas
+    #[arg(long, value_name = "int")]
+    pub index: Option<u64>,
     /// How lines look.
     #[command(flatten)]
     pub lines: LineFlags,
@@ -339,6 +384,9 @@ pub(crate) struct Logs {
     /// Number of lines to show from the end of the logs for each container
     #[arg(short = 'n', long, value_name = "string", default_value = "all")]
     pub tail: String,
+    /// Show timestamps
+    #[arg(short, long)]
+    pub timestamps: bool,
     /// Show logs before a timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes)
     #[arg(long, value_name = "string")]
     pub until: Option<String>,
@@ -356,9 +404,6 @@ pub(crate) struct LineFlags {
     /// Don't print prefix in logs
     #[arg(long)]
     pub no_log_prefix: bool,
-    /// Show timestamps
-    #[arg(short, long)]
-    pub timestamps: bool,
 }
 
 /// `compose ls`
@@ -398,18 +443,28 @@ pub(crate) struct List {
     /// Show all stopped containers (including those created by the run command)
     #[arg(short, long)]
     pub all: bool,
+    /// Filter containers by a property (supported filters: status)
+    #[arg(long, value_name = "filter", value_parser = filter::parse_filter)]
+    pub filter: Vec<Filter>,
     /// Format output using a custom template: 'table', 'table TEMPLATE', 'json', or a Go template
     #[arg(long, value_name = "string")]
     pub format: Option<String>,
     /// Don't truncate output
     #[arg(long)]
     pub no_trunc: bool,
+    /// Include the containers of services that are not in the Compose file
+    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          action = clap::ArgAction::Set)]
+    pub orphans: bool,
     /// Only display IDs
     #[arg(short, long)]
     pub quiet: bool,
     /// Display services
     #[arg(long)]
     pub services: bool,
+    /// Filter containers by status
+    #[arg(long, value_name = "list", value_parser = STATUSES)]
+    pub status: Vec<String>,
     /// The services (default: all)
     #[arg(value_name = "SERVICE")]
     pub named: Vec<String>,
@@ -425,6 +480,12 @@ pub(crate) struct Pull {
     /// Pull what it can and ignores images with pull failures
     #[arg(long)]
     pub ignore_pull_failures: bool,
+    /// Also pull images of services declared as dependencies
+    #[arg(long)]
+    pub include_deps: bool,
+    /// Apply this pull policy instead of the services' own
+    #[arg(long, value_name = "string", value_parser = ["always", "missing"])]
+    pub policy: Option<String>,
     /// Pull without printing progress information
     #[arg(short, long)]
     pub quiet: bool,
@@ -476,6 +537,12 @@ pub(crate) struct Run {
     /// Build image before starting container
     #[arg(long)]
     pub build: bool,
+    /// Add Linux capabilities
+    #[arg(long, value_name = "list")]
+    pub cap_add: Vec<String>,
+    /// Drop Linux capabilities
+    #[arg(long, value_name = "list")]
+    pub cap_drop: Vec<String>,
     /// Run container in background and print container ID
     #[arg(short, long)]
     pub detach: bool,
@@ -485,6 +552,12 @@ pub(crate) struct Run {
     /// `--env` and its like.
     #[command(flatten)]
     pub environment: EnvFlags,
+    /// Set environment variables from a file in the syntax of ".env"
+    #[arg(long, value_name = "list")]
+    pub env_from_file: Vec<String>,
+    /// Add or override a label
+    #[arg(short, long, value_name = "list")]
+    pub label: Vec<String>,
     /// Assign a name to the container
     #[arg(long, value_name = "string")]
     pub name: Option<String>,
@@ -497,12 +570,30 @@ pub(crate) struct Run {
     /// Publish a container's port(s) to the host
     #[arg(short, long, value_name = "list")]
     pub publish: Vec<String>,
+    /// Pull image before running ("always", "missing", "never")
+    #[arg(long, value_name = "string")]
+    pub pull: Option<String>,
+    /// Build and pull without printing progress information
+    #[arg(short, long)]
+    pub quiet: bool,
+    /// Build without printing progress information
+    #[arg(long)]
+    pub quiet_build: bool,
+    /// Pull without printing progress information
+    #[arg(long)]
+    pub quiet_pull: bool,
+    /// Remove containers for services not defined in the Compose file
+    #[arg(long)]
+    pub remove_orphans: bool,
     /// Automatically remove the container when it exits
     #[arg(long)]
     pub rm: bool,
     /// Run command with all service's ports enabled and mapped to the host
     #[arg(short = 'P', long)]
     pub service_ports: bool,
+    /// Give the container the service's name on its networks
+    #[arg(long)]
+    pub use_aliases: bool,
     /// Run as specified username or uid
     #[arg(short, long, value_name = "string")]
     pub user: Option<String>,
@@ -538,7 +629,46 @@ pub(crate) struct Services {
     pub services: Vec<String>,
 }
 
-/// `compose stop` and `compose restart`
+/// `compose restart`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [SERVICE...]")]
+pub(crate) struct Restart {
+    /// Don't restart dependent services
+    #[arg(long)]
+    pub no_deps: bool,
+    /// What `stop` has, too.
+    #[command(flatten)]
+    pub stop: Stop,
+}
+
+/// `compose start`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] [SERVICE...]")]
+pub(crate) struct Start {
+    /// Wait for services to be running|healthy
+    #[arg(long)]
+    pub wait: bool,
+    /// Maximum duration in seconds to wait for a dependency, and with --wait for the project
+    #[arg(long, value_name = "int")]
+    pub wait_timeout: Option<u64>,
+    /// The services (default: all)
+    #[arg(value_name = "SERVICE")]
+    pub services: Vec<String>,
+}
+
+/// `compose wait`
+#[derive(Debug, Args)]
+#[command(override_usage = "[OPTIONS] SERVICE [SERVICE...]")]
+pub(crate) struct Wait {
+    /// Take the project down afterwards
+    #[arg(long)]
+    pub down_project: bool,
+    /// The services
+    #[arg(required = true, value_name = "SERVICE")]
+    pub services: Vec<String>,
+}
+
+/// `compose stop`
 #[derive(Debug, Args)]
 #[command(override_usage = "[OPTIONS] [SERVICE...]")]
 pub(crate) struct Stop {
@@ -560,6 +690,15 @@ pub(crate) struct Up {
     /// Stops all containers if any container exited with failure. Incompatible with -d
     #[arg(long)]
     pub abort_on_container_failure: bool,
+    /// Recreate the dependencies of the named services. Incompatible with --no-recreate
+    #[arg(long)]
+    pub always_recreate_deps: bool,
+    /// Show the output of only these services
+    #[arg(long, value_name = "list", conflicts_with = "attach_dependencies")]
+    pub attach: Vec<String>,
+    /// Also show the output of the named services' dependencies
+    #[arg(long)]
+    pub attach_dependencies: bool,
     /// What `create` has, too.
     #[command(flatten)]
     pub create: Create,
@@ -572,18 +711,30 @@ pub(crate) struct Up {
     /// How lines look.
     #[command(flatten)]
     pub lines: LineFlags,
+    /// Enable interactive shortcuts (no effect: there are none)
+    #[arg(long)]
+    pub menu: bool,
+    /// Don't show the output of these services
+    #[arg(long, value_name = "list")]
+    pub no_attach: Vec<String>,
     /// Don't start linked services
     #[arg(long)]
     pub no_deps: bool,
     /// Don't start the services after creating them
     #[arg(long)]
     pub no_start: bool,
+    /// Build without printing progress information
+    #[arg(long)]
+    pub quiet_build: bool,
     /// Recreate the containers with new anonymous volumes, instead of those of the previous containers
     #[arg(short = 'V', long)]
     pub renew_anon_volumes: bool,
     /// Use this timeout in seconds for container shutdown
-    #[arg(long, value_name = "int")]
+    #[arg(short, long, value_name = "int")]
     pub timeout: Option<i64>,
+    /// Show timestamps
+    #[arg(long)]
+    pub timestamps: bool,
     /// Wait for services to be running|healthy. Implies detached mode
     #[arg(long)]
     pub wait: bool,

@@ -20,8 +20,24 @@ pub(super) fn unsupported_flag_hint(path: &str, name: &str) -> Option<&'static s
         ("" | "image" | "builder", "build", "--builder") => {
             "skep has no builder instances; set BUILDKIT_HOST to choose a BuildKit"
         }
-        ("compose", "up", "-w" | "--watch") => DOCKER_COMPOSE,
-        ("builder", "prune", "--filter" | "--keep-storage") => "the build cache can only be removed entirely",
+        ("", "compose", "--dry-run") | ("compose", _, "--dry-run") => DOCKER_COMPOSE,
+        ("", "compose", "--all-resources")
+        | ("compose", "up", "-w" | "--watch")
+        | ("compose", "build", "--builder" | "--check" | "--print" | "--provenance" | "--sbom")
+        | (
+            "compose",
+            "config",
+            "--environment"
+            | "--lock-image-digests"
+            | "--models"
+            | "--no-consistency"
+            | "--no-env-resolution"
+            | "--no-normalize"
+            | "--no-path-resolution"
+            | "--resolve-image-digests"
+            | "--variables",
+        ) => DOCKER_COMPOSE,
+        ("builder", "prune", "--keep-storage") => "the build cache limits its own size; use --filter until=DURATION",
         (
             "volume",
             _,
@@ -60,10 +76,10 @@ pub(super) fn unsupported_command_hint(path: &str) -> Option<&'static str> {
         "checkpoint" => CHECKPOINTS,
         "manifest" => "skep does not create multi-platform manifests; use buildah manifest or skopeo",
         "trust" => "skep does not sign images; use cosign or notation",
-        "buildx" => "use skep build, which runs buildah or the BuildKit at BUILDKIT_HOST",
+        "buildx" => "use skep build, which needs no other program, or uses the BuildKit at BUILDKIT_HOST",
         "scout" => "skep does not scan images for vulnerabilities; use trivy or grype",
         "compose attach" | "compose bridge" | "compose commit" | "compose events" | "compose export"
-        | "compose publish" | "compose stats" | "compose volumes" | "compose wait" | "compose watch" => DOCKER_COMPOSE,
+        | "compose publish" | "compose stats" | "compose volumes" | "compose watch" => DOCKER_COMPOSE,
         "volume update" => CLUSTER_VOLUMES,
         _ => return None,
     })

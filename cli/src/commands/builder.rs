@@ -22,6 +22,6 @@ fn prune_build_cache(node: &Node, args: &Prune) -> Result<i32> {
     if !args.force && !prompt_confirmation(&format!("WARNING! This will remove {prune_scope}."))? {
         return Ok(0);
     }
-    print_reclaimed_space(node.engine().prune_builds(&filter::to_filters(&args.filter))?)?;
+    print_reclaimed_space(node.engine().prune_builds(&filter::to_filters(&args.filter))?.1)?;
     Ok(0)
 }

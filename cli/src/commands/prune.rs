@@ -55,7 +55,7 @@ pub(super) fn prune_system(node: &Node, args: &Prune) -> Result<i32> {
     }
     reclaimed_bytes += image::remove::prune_images_without_prompt(node, &images)?;
     if should_prune_build_cache(&filters) {
-        reclaimed_bytes += node.engine().prune_builds(&Filters::default())?;
+        reclaimed_bytes += node.engine().prune_builds(&Filters::default())?.1;
     }
     print_reclaimed_space(reclaimed_bytes)?;
     // An unreachable swarm fails the network prune; report that last, so that the rest is still pruned.

@@ -8,11 +8,12 @@ use skep_image::Reference;
 
 use super::csv;
 
-/// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. With neither, the variable or else the file named ID is used.
+/// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. With neither, the variable or else the file named ID is used. An unset variable
+/// gives no secret, where Docker gives an empty one.
 pub(crate) fn parse_build_secret(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
-) -> Result<(String, BuildSecret), String> {
+) -> Result<(String, Option<BuildSecret>), String> {
     let (mut id, mut secret_type, mut source, mut env_variable) = (None, None, None, None);
     for (key, value) in parse_key_value_pairs(text)? {
         match key.as_str() {
@@ -30,18 +31,16 @@ pub(crate) fn parse_build_secret(
         Some(secret_type) => return Err(format!("unsupported secret type {secret_type:?}")),
     }
     let is_source_unspecified = secret_type.is_none() && source.is_none() && env_variable.is_none();
-    let value = match is_source_unspecified {
-        true => environment(&id),
-        false => env_variable.map(|name| environment(&name).unwrap_or_default()),
-    };
-    let secret = match value {
-        Some(value) => BuildSecret::Value(value.into_bytes()),
-        None => BuildSecret::File(PathBuf::from(source.unwrap_or_else(|| id.clone()))),
+    let to_secret = |value: String| BuildSecret::Value(value.into_bytes());
+    let secret = match (env_variable, environment(&id).filter(|_| is_source_unspecified)) {
+        (Some(name), _) => environment(&name).map(to_secret),
+        (None, Some(value)) => Some(to_secret(value)),
+        (None, None) => Some(BuildSecret::File(PathBuf::from(source.unwrap_or_else(|| id.clone())))),
     };
     Ok((id, secret))
 }
 
-/// Parses one `--ssh` value, `ID[=SOCKET]`. The default socket is that of the user's SSH agent.
+/// Parses one `--ssh` value, `ID[=SOCKET|KEY,…]`. The default socket is that of the user's SSH agent.
 pub(crate) fn parse_ssh_agent(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
@@ -70,12 +69,12 @@ pub(crate) fn parse_cache_locations(text: &str) -> Result<Vec<BuildPlace>, Strin
     }
 }
 
-/// Like `parse_cache_locations`, for buildah, which keeps caches in repositories with one tag per step.
+/// Like `parse_cache_locations`, for skep's builder, which keeps caches only in registries.
 pub(crate) fn parse_cache_repositories(text: &str) -> Result<Vec<String>, String> {
     let to_repository = |location: BuildPlace| {
         let name = location.attributes.get("ref").filter(|_| location.kind == "registry");
         let name = name.ok_or_else(|| format!("only BuildKit has a cache of type {}", location.kind))?;
-        name.parse::<Reference>().map(|name| name.name()).map_err(|error| error.to_string())
+        name.parse::<Reference>().map(|name| name.canonical()).map_err(|error| error.to_string())
     };
     parse_cache_locations(text)?.into_iter().map(to_repository).collect()
 }
@@ -138,13 +137,15 @@ mod tests {
         for (text, id, expected) in [
             ("id=a,src=/x", "a", BuildSecret::File("/x".into())),
             ("type=file,id=TOKEN", "TOKEN", BuildSecret::File("TOKEN".into())),
+            ("id=TOKEN,src=/x", "TOKEN", BuildSecret::File("/x".into())),
             ("id=a,env=TOKEN", "a", value("/TOKEN")),
             ("type=env,id=a,src=TOKEN", "a", value("/TOKEN")),
             ("id=TOKEN", "TOKEN", value("/TOKEN")),
             ("id=a", "a", BuildSecret::File("a".into())),
         ] {
-            assert_eq!(parse_build_secret(text, environment), Ok((id.to_owned(), expected)), "{text}");
+            assert_eq!(parse_build_secret(text, environment), Ok((id.to_owned(), Some(expected))), "{text}");
         }
+        assert_eq!(parse_build_secret("id=TOKEN,env=UNSET", environment), Ok(("TOKEN".to_owned(), None)));
         for text in ["src=/x", "id", "id=a,x=y", "type=x,id=a"] {
             assert!(parse_build_secret(text, environment).is_err(), "{text}");
         }
@@ -169,9 +170,9 @@ mod tests {
         assert_eq!(parse_cache_locations("a,b").unwrap().len(), 2);
         assert_eq!(parse_cache_locations("type=inline").unwrap()[0].kind, "inline");
         assert!(parse_cache_locations("type=local,src=x").is_err() && parse_cache_locations("ref=x").is_err());
-        let repositories = ["docker.io/library/a", "r.example:5000/b"];
+        let repositories = ["docker.io/library/a:1", "r.example:5000/b:cache"];
         assert_eq!(parse_cache_repositories("a:1,r.example:5000/b:cache").unwrap(), repositories);
-        assert_eq!(parse_cache_repositories("type=registry,ref=a,mode=max").unwrap(), repositories[..1]);
+        assert_eq!(parse_cache_repositories("type=registry,ref=a:1,mode=max").unwrap(), repositories[..1]);
         assert_eq!(parse_cache_repositories("type=gha").unwrap_err(), "only BuildKit has a cache of type gha");
     }
 

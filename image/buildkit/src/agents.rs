@@ -13,17 +13,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::parts::{create_response_stream, messages_to_byte_reader, to_grpc_status};
 use skep_base::error::{Error, Result};
+use skep_builder::{AGENT_MESSAGE_BYTES_MAX, agent_refusal};
 
 /// The ID of the SSH agent to use when a `RUN --mount=type=ssh` instruction specifies no `id`.
 const DEFAULT_AGENT_ID: &str = "default";
 /// The metadata key that names the SSH agent for a connection.
 const AGENT_ID_HEADER: &str = "buildkit.ssh.id";
-/// The allowed requests of the agent protocol (draft-miller-ssh-agent): list keys, and sign.
-const ALLOWED_REQUESTS: [u8; 2] = [11, 13];
-/// The SSH agent failure response, sent for every request that is not in `ALLOWED_REQUESTS`.
-const FAILURE_RESPONSE: [u8; 5] = [0, 0, 0, 1, 5];
-/// The maximum message size, the same as in OpenSSH's agent.
-const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// Agent socket paths, by the ID that build steps use.
 #[derive(Debug)]
@@ -75,7 +70,7 @@ async fn connect_to_ssh_agent(socket: &Path) -> Result<UnixStream> {
 /// Reads one SSH agent message, including its length prefix.
 async fn read_agent_message(source: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = source.read_u32().await?;
-    let size = usize::try_from(length).ok().filter(|size| *size <= MESSAGE_BYTES_MAX);
+    let size = usize::try_from(length).ok().filter(|size| *size <= AGENT_MESSAGE_BYTES_MAX);
     let size = size.ok_or_else(|| io::Error::other("an SSH agent message exceeds the size limit"))?;
     let mut message = length.to_be_bytes().to_vec();
     message.resize(message.len() + size, 0);
@@ -87,8 +82,8 @@ async fn forward_allowed_agent_request(
     request: &[u8],
     agent: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Vec<u8>> {
-    if !request.get(size_of::<u32>()).is_some_and(|message_type| ALLOWED_REQUESTS.contains(message_type)) {
-        return Ok(FAILURE_RESPONSE.to_vec());
+    if let Some(refusal) = agent_refusal(request) {
+        return Ok(refusal);
     }
     agent.write_all(request).await?;
     read_agent_message(agent).await
@@ -104,7 +99,7 @@ mod tests {
         let (mut agent, mut other) = tokio::io::duplex(64);
         other.write_all(&[0, 0, 0, 2, 14, 7]).await.unwrap();
         // Message type 19 removes all keys.
-        assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), FAILURE_RESPONSE);
+        assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 1, 19], &mut agent).await.unwrap(), [0, 0, 0, 1, 5]);
         assert_eq!(forward_allowed_agent_request(&[0, 0, 0, 2, 13, 1], &mut agent).await.unwrap(), [0, 0, 0, 2, 14, 7]);
         drop(agent);
         let mut received = Vec::new();

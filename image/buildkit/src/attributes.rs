@@ -7,8 +7,8 @@ use serde::Serialize;
 use skep_common::human::parse_binary_size;
 use skep_image::Reference;
 
-use crate::BuildImage;
 use skep_base::error::{Error, Result};
+use skep_builder::BuildImage;
 
 const FRONTEND: &str = "dockerfile.v0";
 /// The entitlement that a build on the host network needs.
@@ -96,7 +96,7 @@ fn build_frontend_attributes(request: &BuildImage) -> Result<HashMap<String, Str
     let unsupported_option = request.options.iter().find(|(name, _)| !OPTIONS.contains(&name.as_str()));
     let unsupported_option = unsupported_option.map(|(name, _)| name.as_str()).or(request.squash.then_some("squash"));
     if let Some(name) = unsupported_option {
-        let message = format!("BuildKit does not support --{name}: leave it out, or build with buildah");
+        let message = format!("BuildKit does not support --{name}: leave it out, or unset BUILDKIT_HOST");
         return Err(Error::bad_argument(message));
     }
     let mut attributes = HashMap::new();

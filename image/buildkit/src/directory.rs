@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use bollard_buildkit_proto::fsutil::types::Stat;
 use rustix::fs::{FileType, Mode, OFlags, major, minor, open};
 
-use super::patterns::Patterns;
 use skep_base::error::{Error, Result};
+use skep_builder::patterns::FileFilter;
 
 /// The only xattr that is sent: file capabilities. All others are specific to this host.
 const CAPABILITY: &str = "security.capability";
@@ -64,42 +64,9 @@ impl Directory {
     }
 }
 
-/// The directories of a build context that its ignore patterns exclude, but that hold a file which an exception includes again.
-///
-/// # Errors
-/// A pattern is invalid, or the context cannot be listed.
-pub fn partly_ignored_directories(context: &Path, patterns: &[String]) -> Result<Vec<String>> {
-    let left_out = Patterns::parse(patterns)
-        .map_err(|error| Error::bad_argument(format!("invalid pattern in .dockerignore: {error}")))?;
-    let filter = FileFilter { include: None, left_out };
-    let entries = Directory::Here(context.to_owned()).list_matching_files(&filter)?;
-    Ok(entries.into_iter().map(|entry| entry.path).filter(|path| filter.left_out.matches(path)).collect())
-}
-
 /// Whether a listed entry has content that can be requested.
 pub(crate) fn is_regular_file(entry_stat: &Stat) -> bool {
     entry_stat.mode & NON_REGULAR_MODE_BITS == 0
-}
-
-/// Include and exclude patterns that select which files of the build context are sent to BuildKit.
-#[derive(Debug, Default)]
-pub(crate) struct FileFilter {
-    /// Include patterns; `None` includes everything.
-    pub include: Option<Patterns>,
-    /// Exclude patterns.
-    pub left_out: Patterns,
-}
-
-impl FileFilter {
-    fn matches(&self, path: &str) -> bool {
-        self.include.as_ref().is_none_or(|include_patterns| include_patterns.matches(path))
-            && !self.left_out.matches(path)
-    }
-
-    fn may_match_below(&self, directory: &str) -> bool {
-        self.include.as_ref().is_none_or(|include| include.matches(directory) || include.may_match_below(directory))
-            && (!self.left_out.matches(directory) || self.left_out.may_have_exception_below(directory))
-    }
 }
 
 struct DirectoryWalker<'a> {
@@ -234,6 +201,8 @@ fn to_go_file_mode(mode: u32) -> u32 {
 mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
     use std::os::unix::net::UnixListener;
+
+    use skep_builder::patterns::Patterns;
 
     use super::*;
 

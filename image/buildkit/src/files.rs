@@ -15,12 +15,12 @@ use tokio::sync::mpsc::error::TrySendError;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::directory::{Directory, FileFilter, is_regular_file};
+use super::directory::{Directory, is_regular_file};
 use super::links::resolve_follow_paths;
 use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
-use super::patterns::Patterns;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result};
+use skep_builder::patterns::{FileFilter, Patterns};
 
 /// The directories that a build may read, by name.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_image::Digest;
 
 use super::directory::Directory;
-use crate::BuildImage;
 use skep_base::error::{Error, Result};
+use skep_builder::BuildImage;
 
 /// BuildKit's names for the context directory and the Dockerfile's directory.
 const CONTEXT: &str = "context";
@@ -120,7 +120,7 @@ impl BuildInputs {
         Ok(())
     }
 
-    /// Selects the context's default Dockerfile. Also accepts buildah's name, `Containerfile`.
+    /// Selects the context's default Dockerfile. Also accepts the name `Containerfile`.
     fn use_default_dockerfile(&mut self, context: &Path) {
         self.directories.insert(DOCKERFILE.to_owned(), Directory::Here(context.to_owned()));
         if !context.join("Dockerfile").exists() && context.join("Containerfile").exists() {
@@ -160,8 +160,8 @@ fn is_remote_context(location: &str) -> bool {
 mod tests {
     use std::fs;
 
-    use super::super::directory::FileFilter;
     use super::*;
+    use skep_builder::patterns::FileFilter;
 
     fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<BuildInputs> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

@@ -12,16 +12,13 @@
 mod agents;
 mod attributes;
 mod directory;
-pub mod dockerfile;
 mod export;
 mod files;
 mod inputs;
 mod links;
 mod parts;
-mod patterns;
 mod progress;
 mod relay;
-mod request;
 mod server;
 mod services;
 mod session;
@@ -37,6 +34,7 @@ use std::time::Duration;
 use bollard_buildkit_proto::moby::buildkit::v1::control_client::ControlClient;
 use bollard_buildkit_proto::moby::buildkit::v1::{SolveRequest, StatusRequest};
 use serde_json::{Map, Value};
+use skep_builder::{BuildImage, BuildProgress, BuildSecret};
 use skep_common::names::random_id;
 use skep_image::{CredentialFiles, ImageId};
 use tokio::task::{JoinSet, yield_now};
@@ -45,15 +43,11 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 pub use self::attributes::BuildPlace;
-pub use self::directory::partly_ignored_directories;
 pub use self::export::BuildTarget;
 use self::export::ExportReceiver;
 use self::inputs::BuildInputs;
-pub use self::progress::{BuildProgress, BuildStep, StepCount, StepOutput};
 pub use self::relay::BuildRelay;
-pub use self::request::BuildImage;
 pub use self::server::BuildKit;
-pub use self::services::BuildSecret;
 use self::session::Session;
 use skep_base::blocking::run_blocking;
 use skep_base::error::{Error, Result, chain_of};
@@ -203,7 +197,7 @@ async fn stream_progress(
     let Ok(status_updates) = control.status(StatusRequest { r#ref: build_id }).await else { return };
     let mut status_updates = status_updates.into_inner();
     while let Ok(Some(update)) = status_updates.message().await {
-        on_progress(BuildProgress::from_status(update));
+        on_progress(progress::to_progress(update));
         // Updates may arrive without pause, so yield to other tasks.
         yield_now().await;
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use super::patterns::{Patterns, clean_path, has_wildcards};
+use skep_builder::patterns::{Patterns, clean_path, has_wildcards};
 
 /// The paths under `root` that must be sent for `paths` to resolve; `None` means all.
 pub(crate) fn resolve_follow_paths(root: &Path, paths: &[String]) -> Option<BTreeSet<String>> {

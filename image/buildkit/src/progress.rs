@@ -9,156 +9,49 @@ use bollard_buildkit_proto::moby::buildkit::v1::StatusResponse;
 use jiff::Timestamp;
 use prost::Message;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use skep_builder::{BuildProgress, BuildStep, StepCount, StepOutput, format_excerpt};
 use tonic::Status;
 
 /// The type of the error detail that holds the source location; its value is JSON.
 const SOURCE_TYPE_URL: &str = "github.com/moby/buildkit/errdefs.Source+json";
 
-/// One progress update of a build.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BuildProgress {
-    /// Steps that have started, progressed or finished.
-    pub steps: Vec<BuildStep>,
-    /// Step counters: data sent, fetched or written.
-    pub counts: Vec<StepCount>,
-    /// Log output of steps.
-    pub output: Vec<StepOutput>,
-    /// Dockerfile warnings, as pairs of step and message.
-    pub warnings: Vec<(String, String)>,
-    /// The lines of the Dockerfile at which the build has failed.
-    pub place: Option<String>,
-}
-
-/// A step of a build.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BuildStep {
-    /// The step's unique ID.
-    pub id: String,
-    /// The step's name, as written in the Dockerfile.
-    pub name: String,
-    /// The steps that this step depends on.
-    pub inputs: Vec<String>,
-    /// Whether the result came from the cache.
-    pub is_cached: bool,
-    /// When the step started; a step may restart.
-    pub started: Option<Timestamp>,
-    /// When the step ended.
-    pub completed: Option<Timestamp>,
-    /// The error message, if the step failed.
-    pub error: String,
-}
-
-/// A progress counter of a step.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StepCount {
-    /// The build step that this counter belongs to.
-    pub step: String,
-    /// The name of the counter.
-    pub name: String,
-    /// The amount of work done so far, such as bytes transferred, out of `total`.
-    pub current: u64,
-    /// The expected total; 0 if unknown.
-    pub total: u64,
-    /// The time at which BuildKit reported this progress value.
-    pub at: Option<Timestamp>,
-    /// The start time of the work that this progress counter tracks, such as a layer download.
-    pub started: Option<Timestamp>,
-    /// The completion time of the work that this progress counter tracks; `None` while it is still running.
-    pub completed: Option<Timestamp>,
-}
-
-/// Log output of a step.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StepOutput {
-    /// The build step that wrote this output.
-    pub step: String,
-    /// When the output was written.
-    pub at: Option<Timestamp>,
-    /// The file descriptor that the output was written to.
-    pub stream: i64,
-    /// The output; not always whole lines.
-    pub text: Vec<u8>,
-}
-
-impl BuildProgress {
-    pub(crate) fn from_status(status: StatusResponse) -> Self {
-        let to_u64 = |number: i64| u64::try_from(number).unwrap_or_default();
-        let build_steps = status.vertexes.into_iter().map(|step| BuildStep {
-            id: step.digest,
-            name: step.name,
-            inputs: step.inputs,
-            is_cached: step.cached,
-            started: to_timestamp(step.started),
-            completed: to_timestamp(step.completed),
-            error: step.error,
-        });
-        let step_counters = status.statuses.into_iter().map(|vertex_status| StepCount {
-            step: vertex_status.vertex,
-            name: vertex_status.id,
-            current: to_u64(vertex_status.current),
-            total: to_u64(vertex_status.total),
-            at: to_timestamp(vertex_status.timestamp),
-            started: to_timestamp(vertex_status.started),
-            completed: to_timestamp(vertex_status.completed),
-        });
-        let output = status.logs.into_iter().map(|log| StepOutput {
-            step: log.vertex,
-            at: to_timestamp(log.timestamp),
-            stream: log.stream,
-            text: log.msg,
-        });
-        let warnings = status.warnings.into_iter();
-        let warnings = warnings.map(|warning| (warning.vertex, String::from_utf8_lossy(&warning.short).into_owned()));
-        Self {
-            steps: build_steps.collect(),
-            counts: step_counters.collect(),
-            output: output.collect(),
-            warnings: warnings.collect(),
-            place: None,
-        }
+/// Converts a status update of BuildKit.
+pub(crate) fn to_progress(status: StatusResponse) -> BuildProgress {
+    let to_u64 = |number: i64| u64::try_from(number).unwrap_or_default();
+    let build_steps = status.vertexes.into_iter().map(|step| BuildStep {
+        id: step.digest,
+        name: step.name,
+        inputs: step.inputs,
+        is_cached: step.cached,
+        started: to_timestamp(step.started),
+        completed: to_timestamp(step.completed),
+        error: step.error,
+    });
+    let step_counters = status.statuses.into_iter().map(|vertex_status| StepCount {
+        step: vertex_status.vertex,
+        name: vertex_status.id,
+        current: to_u64(vertex_status.current),
+        total: to_u64(vertex_status.total),
+        at: to_timestamp(vertex_status.timestamp),
+        started: to_timestamp(vertex_status.started),
+        completed: to_timestamp(vertex_status.completed),
+    });
+    let output = status.logs.into_iter().map(|log| StepOutput {
+        step: log.vertex,
+        at: to_timestamp(log.timestamp),
+        stream: log.stream,
+        text: log.msg,
+    });
+    let warnings = status.warnings.into_iter();
+    let warnings = warnings.map(|warning| (warning.vertex, String::from_utf8_lossy(&warning.short).into_owned()));
+    BuildProgress {
+        steps: build_steps.collect(),
+        counts: step_counters.collect(),
+        output: output.collect(),
+        warnings: warnings.collect(),
+        place: None,
     }
-
-    /// The update as one JSON object, in the machine-readable format of BuildKit's own client.
-    #[must_use]
-    pub fn to_json(&self) -> Value {
-        let format_time = |time: Option<Timestamp>| time.map(|time| time.to_string());
-        let steps = self.steps.iter().map(|step| {
-            remove_empty_json_fields(json!({
-                "digest": step.id, "inputs": step.inputs, "name": step.name, "started": format_time(step.started),
-                "completed": format_time(step.completed), "cached": step.is_cached, "error": step.error,
-            }))
-        });
-        let counts = self.counts.iter().map(|count| {
-            remove_empty_json_fields(json!({
-                "id": count.name, "vertex": count.step, "current": count.current, "total": count.total,
-                "timestamp": format_time(count.at), "started": format_time(count.started), "completed": format_time(count.completed),
-            }))
-        });
-        let output = self.output.iter().map(|output| {
-            remove_empty_json_fields(json!({
-                "vertex": output.step, "stream": output.stream, "data": STANDARD.encode(&output.text),
-                "timestamp": format_time(output.at),
-            }))
-        });
-        let warnings = self.warnings.iter();
-        let warnings =
-            warnings.map(|(step, message)| json!({ "vertex": step, "level": 1, "short": STANDARD.encode(message) }));
-        remove_empty_json_fields(json!({
-            "vertexes": steps.collect::<Vec<_>>(), "statuses": counts.collect::<Vec<_>>(),
-            "logs": output.collect::<Vec<_>>(), "warnings": warnings.collect::<Vec<_>>(),
-        }))
-    }
-}
-
-/// Removes empty fields from an object, like Go's `omitempty`.
-fn remove_empty_json_fields(mut object: Value) -> Value {
-    if let Value::Object(fields) = &mut object {
-        fields.retain(|_, value| {
-            !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != json!([])
-        });
-    }
-    object
 }
 
 /// Decodes BuildKit's exporter response, in which some values are base64 JSON, to the form that Docker's clients write.
@@ -210,24 +103,11 @@ pub(crate) fn dockerfile_excerpt_for_error(failure: &Status) -> Option<String> {
 
 /// Formats the failing Dockerfile lines with surrounding context, as Docker does.
 fn format_dockerfile_excerpt(source: &Source) -> Option<String> {
-    const CONTEXT_LINES: usize = 2;
     let text = STANDARD.decode(&source.info.data).ok()?;
     let text = String::from_utf8_lossy(&text);
     let first_line = source.ranges.iter().map(|range| range.start.line).min()?;
     let last_line = source.ranges.iter().map(|range| range.end.line.max(range.start.line)).max()?;
-    let lines = text.lines().enumerate().map(|(index, line)| (index + 1, line));
-    let lines = lines
-        .filter(|(number, _)| (first_line.saturating_sub(CONTEXT_LINES)..=last_line + CONTEXT_LINES).contains(number));
-    let lines = lines.map(|(number, line)| {
-        let line_marker = if (first_line..=last_line).contains(&number) { ">>>" } else { "   " };
-        format!(" {number:3} | {line_marker} {line}\n")
-    });
-    let separator_line = "-".repeat(20);
-    Some(format!(
-        "{}:{first_line}\n{separator_line}\n{}{separator_line}\n",
-        source.info.filename,
-        lines.collect::<String>()
-    ))
+    Some(format_excerpt(&source.info.filename, &text, first_line..=last_line))
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use skep_base::error::{Error, Result, chain_of};
 use skep_common::ErrorKind;
 
 const NO_BUILDKIT: &str = "skep has no BuildKit: set BUILDKIT_HOST for skep api to where one listens, or DOCKER_BUILDKIT=0 \
-                           for docker, to build with buildah";
+                           for docker, to use skep's own builder";
 /// The intercepted calls: solve, session and export.
 const SOLVE_PATH: &str = "/moby.buildkit.v1.Control/Solve";
 const SESSION_PATH: &str = "/moby.buildkit.v1.Control/Session";

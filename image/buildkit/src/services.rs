@@ -2,9 +2,7 @@
 //! health checks.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io::Read;
-use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use bollard_buildkit_proto::health::health_check_response::ServingStatus;
@@ -28,27 +26,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
 use skep_base::blocking::run_blocking;
 use skep_base::error::Error;
+use skep_builder::BuildSecret;
 
 /// The host of docker.io, which BuildKit uses when it requests the credentials.
 const DOCKER_HUB: &str = "registry-1.docker.io";
-
-/// A secret that build steps can read and that is not stored in the image.
-#[derive(Clone, PartialEq, Eq)]
-pub enum BuildSecret {
-    /// A literal value.
-    Value(Vec<u8>),
-    /// The build secret is the content of this file, which is read when BuildKit requests the secret.
-    File(PathBuf),
-}
-
-impl fmt::Debug for BuildSecret {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Value(_) => formatter.write_str("Value(hidden)"),
-            Self::File(path) => write!(formatter, "File({path:?})"),
-        }
-    }
-}
 
 /// The user's credentials. BuildKit uses them to fetch registry tokens itself.
 #[derive(Debug)]

@@ -29,8 +29,9 @@ use super::directory::Directory;
 use super::export::{ExportReceiver, ExportService};
 use super::files::FileSyncService;
 use super::parts::messages_to_byte_reader;
-use super::services::{AuthService, BuildSecret, HealthService, SecretService, UploadService};
+use super::services::{AuthService, HealthService, SecretService, UploadService};
 use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE, MESSAGE_BYTES_MAX};
+use skep_builder::BuildSecret;
 
 /// Buffer size of the tunnel between the services and the gRPC stream.
 pub(crate) const TUNNEL_BUFFER_BYTES: usize = 256 << 10;

@@ -5,12 +5,11 @@
 //! (containers-auth.json(5)). If a file names a [credential helper](super::helper) for a registry, the helper is queried before the file's
 //! entries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use serde_json::json;
 use skep_common::error::chain_of;
 use skep_common::input;
 
@@ -117,72 +116,6 @@ impl CredentialFiles {
         }
         Ok(StoredCredentials { credentials: None, trouble: helper_error })
     }
-
-    /// Merges the files' entries and the helpers' credentials for `registries` into one JSON file, for tools that do
-    /// not query every helper that Docker does. Helpers for other registries are still named in it. `None` if no file
-    /// names a helper for any of the registries.
-    ///
-    /// # Errors
-    /// Same errors as [`CredentialFiles::find`].
-    pub fn to_auth_json(&self, registries: &BTreeSet<String>) -> Result<Option<String>, AuthError> {
-        let files: Vec<AuthFile> =
-            self.paths.iter().filter_map(|path| read_auth_file(path).transpose()).collect::<Result<_, _>>()?;
-        let has_credential_helper =
-            |registry: &&String| files.iter().any(|file| file.credential_helper_for(registry, &[]).is_some());
-        let helper_registries: Vec<&String> = registries.iter().filter(has_credential_helper).collect();
-        if helper_registries.is_empty() {
-            return Ok(None);
-        }
-        let mut merged_auths = BTreeMap::new();
-        // Iterate in reverse, so that the first file wins.
-        for (key, entry) in files.iter().rev().flat_map(AuthFile::non_empty_entries) {
-            let Ok(credentials) = entry.decode_credentials(key) else { continue };
-            if let Some(registry) = url_key_registry(key) {
-                merged_auths.entry(registry).or_insert_with(|| credentials.clone());
-            }
-            merged_auths.insert(normalize_registry_key(key), credentials);
-        }
-        for registry in &helper_registries {
-            let credential_lookup = self.find(registry, "")?;
-            if let Some(helper_error) = credential_lookup.trouble {
-                tracing::warn!(
-                    registry,
-                    trouble = helper_error,
-                    "the credential helper failed: continuing without credentials"
-                );
-            }
-            merged_auths.extend(credential_lookup.credentials.map(|credentials| (registry.as_str(), credentials)));
-        }
-        let to_auth_entry = |credentials: &Credentials| match &credentials.identity_token {
-            Some(token) => json!({ "auth": credentials.to_basic_auth(), "identitytoken": token }),
-            None => json!({ "auth": credentials.to_basic_auth() }),
-        };
-        let auth_entries: BTreeMap<&str, _> =
-            merged_auths.iter().map(|(key, credentials)| (*key, to_auth_entry(credentials))).collect();
-        Ok(Some(
-            json!({ "auths": auth_entries, "credHelpers": unqueried_credential_helpers(&files, &helper_registries) })
-                .to_string(),
-        ))
-    }
-}
-
-/// The per-registry credential helpers that the files name, except those for the registries in `queried_registries`.
-fn unqueried_credential_helpers<'a>(
-    files: &'a [AuthFile],
-    queried_registries: &[&String],
-) -> BTreeMap<&'a str, &'a str> {
-    let mut unqueried_helpers: BTreeMap<&str, &str> = BTreeMap::new();
-    // Iterate in reverse, so that the first file wins.
-    for file in files.iter().rev() {
-        for (entry_key, _) in file.non_empty_entries() {
-            unqueried_helpers.retain(|key, _| normalize_registry_key(key) != normalize_registry_key(entry_key));
-        }
-        unqueried_helpers.extend(file.helpers.iter().flatten().map(|(key, name)| (key.as_str(), name.as_str())));
-    }
-    unqueried_helpers.retain(|key, name| {
-        !name.is_empty() && queried_registries.iter().all(|registry| registry.as_str() != normalize_registry_key(key))
-    });
-    unqueried_helpers
 }
 
 /// Parses a credentials file, if it exists.
@@ -341,16 +274,6 @@ mod tests {
             helper_error.starts_with("docker-credential-none cannot get credentials: it is not in PATH"),
             "{helper_error}"
         );
-    }
-
-    #[test]
-    fn merged_auth_json_is_generated_only_if_registry_uses_a_helper() {
-        let of_hub = r#"{"credHelpers":{"a.io":"none","b.io":"other"},"auths":{"https://index.docker.io/v1/":{"auth":"aHViOng="}}}"#;
-        let (_directory, files) = files(&[of_hub, r#"{"auths":{"a.io":{"auth":"YTpi","identitytoken":"t"}}}"#]);
-        let written = |registry: &str| files.to_auth_json(&BTreeSet::from([registry.to_owned()])).unwrap();
-        assert_eq!(written("docker.io"), None);
-        let auths = r#"{"a.io":{"auth":"YTpi","identitytoken":"t"},"docker.io":{"auth":"aHViOng="}}"#;
-        assert_eq!(written("a.io").unwrap(), format!(r#"{{"auths":{auths},"credHelpers":{{"b.io":"other"}}}}"#));
     }
 
     #[test]

@@ -117,16 +117,8 @@ pub async fn pull(
     options: &PullOptions,
     progress: &dyn Progress,
 ) -> Result<Pulled, PullError> {
-    let signature_requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
-    let repository = options.repository_client(reference).await?;
-    let pull_sources = Sources::new(PeerSources::from_options(options), repository);
-    let task_store = store.clone();
-    run_blocking_or_unwind(move || task_store.remove_stale_work_dirs()).await?;
-    let mut metadata = fetch_image_metadata(store, &pull_sources, reference, options).await?;
-    pull_sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
-    if let Some(signature_requirements) = &signature_requirements {
-        verify::verify_signatures(signature_requirements, &metadata.manifests, reference, options).await?;
-    }
+    let is_known = store.lookup_image_id(reference)?.is_some();
+    let (pull_sources, mut metadata) = fetch_verified_metadata(store, reference, is_known, options, progress).await?;
     let digest = metadata.manifests.first().map_or(metadata.image.config.digest, |(digest, _)| *digest);
     let id = ImageId(metadata.image.config.digest);
     let (names, task_store) = (names_to_assign(reference, digest), store.clone());
@@ -138,17 +130,11 @@ pub async fn pull(
         }
         return Ok(Pulled { id, digest, up_to_date: true });
     }
-    let (roots, mut record) = (metadata.gc_roots(), metadata.to_image_record());
+    let mut record = metadata.to_image_record();
     if options.is_unpublished {
         record.pinned.insert(reference.with_digest_only(digest));
     }
-    let work_dir = run_blocking_or_unwind(move || {
-        task_store
-            .create_work_dir()
-            .and_then(|work_dir| task_store.protect_from_gc(&work_dir, &roots).map(|()| work_dir))
-    })
-    .await?;
-    let work_dir = Arc::new(work_dir);
+    let work_dir = protect_content(store, &metadata).await?;
     let was_complete = is_image_fully_stored(store, &names, &id, &metadata)?;
     store_manifests_and_config(store, &work_dir, &mut metadata).await?;
     layers(store, &work_dir, &pull_sources, &metadata, options, progress).await?;
@@ -166,6 +152,50 @@ pub async fn pull(
     })
     .await?;
     Ok(Pulled { id, digest, up_to_date: was_complete })
+}
+
+/// Fetches an image's configuration and layers, but does not list the image. The work directory protects them.
+pub(crate) async fn fetch_unlisted(
+    store: &ImageStore,
+    reference: &Reference,
+    options: &PullOptions,
+    progress: &dyn Progress,
+) -> Result<(ImageId, Arc<WorkDir>), PullError> {
+    let (sources, mut metadata) = fetch_verified_metadata(store, reference, true, options, progress).await?;
+    let work_dir = protect_content(store, &metadata).await?;
+    store_manifests_and_config(store, &work_dir, &mut metadata).await?;
+    layers(store, &work_dir, &sources, &metadata, options, progress).await?;
+    Ok((ImageId(metadata.image.config.digest), work_dir))
+}
+
+/// Fetches the manifests and the configuration, and applies the signature policy.
+async fn fetch_verified_metadata(
+    store: &ImageStore,
+    reference: &Reference,
+    may_be_stored: bool,
+    options: &PullOptions,
+    progress: &dyn Progress,
+) -> Result<(Sources, ImageMetadata), PullError> {
+    let signature_requirements = options.policy.required_signatures(reference).map_err(PullError::Policy)?;
+    let sources = Sources::new(PeerSources::from_options(options), options.repository_client(reference).await?);
+    let task_store = store.clone();
+    run_blocking_or_unwind(move || task_store.remove_stale_work_dirs()).await?;
+    let metadata = fetch_image_metadata(store, &sources, reference, may_be_stored, options).await?;
+    sources.repository.take_user_notices().iter().for_each(|note| progress.message(note));
+    if let Some(signature_requirements) = &signature_requirements {
+        verify::verify_signatures(signature_requirements, &metadata.manifests, reference, options).await?;
+    }
+    Ok((sources, metadata))
+}
+
+/// Creates a work directory that protects the image's content from garbage collection.
+async fn protect_content(store: &ImageStore, metadata: &ImageMetadata) -> Result<Arc<WorkDir>, StoreError> {
+    let (store, roots) = (store.clone(), metadata.gc_roots());
+    run_blocking_or_unwind(move || {
+        let work_dir = store.create_work_dir()?;
+        store.protect_from_gc(&work_dir, &roots).map(|()| Arc::new(work_dir))
+    })
+    .await
 }
 
 /// Writes the manifests and config to the store and frees their memory.
@@ -289,11 +319,12 @@ async fn fetch_image_metadata(
     store: &ImageStore,
     sources: &Sources,
     reference: &Reference,
+    may_be_stored: bool,
     options: &PullOptions,
 ) -> Result<ImageMetadata, PullError> {
     let mut next_digest = None;
     // Check a previously pulled tag with HEAD first: it has usually not changed.
-    if reference.digest().is_none() && store.lookup_image_id(reference)?.is_some() {
+    if reference.digest().is_none() && may_be_stored {
         next_digest =
             sources.repository.head_manifest_digest(manifest_target(reference)).await.map_err(PullError::Registry)?;
     }

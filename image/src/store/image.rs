@@ -63,15 +63,21 @@ impl Image {
     /// The caller must then use an empty directory, because overlayfs needs at least one lower directory.
     #[must_use]
     pub fn overlay_lowers(&self) -> (PathBuf, Vec<String>) {
-        let mut names: Vec<String> = Vec::with_capacity(self.layers.len());
-        for layer in self.layers.iter().rev() {
-            // overlayfs refuses a directory named twice; the upper of two equal layers hides the lower.
-            if !names.contains(&layer.link) {
-                names.push(layer.link.clone());
-            }
-        }
-        (self.links.clone(), names)
+        (self.links.clone(), overlay_lowers(&self.layers))
     }
+}
+
+/// The short names of layers that are given bottom first, in the order of `lowerdir`.
+#[must_use]
+pub fn overlay_lowers(layers: &[Layer]) -> Vec<String> {
+    let mut names: Vec<String> = Vec::with_capacity(layers.len());
+    for layer in layers.iter().rev() {
+        // overlayfs refuses a directory named twice; the upper of two equal layers hides the lower.
+        if !names.contains(&layer.link) {
+            names.push(layer.link.clone());
+        }
+    }
+    names
 }
 
 /// A container that uses an image, as reported to [`crate::ImageStore::remove`].

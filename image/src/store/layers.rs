@@ -1,7 +1,7 @@
 //! Installs and looks up unpacked layers.
 //!
 //! A layer's files are synced to disk only when an image that uses it is committed. So a layer without an image is
-//! trusted only during the boot in which it was unpacked.
+//! trusted only during the boot in which it was unpacked, unless a build has marked it as synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,6 +20,7 @@ use super::remove::list_digest_named_entries;
 use crate::digest::Digest;
 
 pub(super) const RECORD: &str = "layer.json";
+const SYNCED: &str = "synced";
 const LINK_DIGITS_MIN: usize = 12;
 
 /// The metadata stored next to an unpacked layer (`layer.json`).
@@ -75,15 +76,30 @@ impl ImageStore {
     /// Whether a layer exists and cannot have lost files in a power failure.
     pub(crate) fn has_layer(&self, diff_id: &Digest) -> Result<bool, StoreError> {
         let Some(record) = self.read_layer_record(diff_id)? else { return Ok(false) };
-        if !record.boot.is_empty() && record.boot == boot_id() {
+        if (!record.boot.is_empty() && record.boot == boot_id()) || self.is_layer_synced(diff_id) {
             return Ok(true);
         }
         let _lock = self.lock_shared()?;
         Ok(self.read_index()?.images.values().any(|image| image.layers.contains(diff_id)))
     }
 
+    pub(crate) fn is_layer_synced(&self, diff_id: &Digest) -> bool {
+        self.layers_directory().join(diff_id.hex()).join(SYNCED).exists()
+    }
+
+    /// Syncs the store, and marks those of the layers that are whole as synced.
+    pub(crate) fn sync_layers(&self, diff_ids: &[Digest]) -> Result<(), StoreError> {
+        let whole = Vec::from_iter(diff_ids.iter().filter(|diff_id| self.has_layer(diff_id).unwrap_or(false)));
+        self.sync_file_system()?;
+        for diff_id in whole {
+            let path = self.layers_directory().join(diff_id.hex()).join(SYNCED);
+            fs::File::create(&path).during("create", &path)?;
+        }
+        Ok(())
+    }
+
     /// Reads a layer's metadata; a missing or malformed record counts as no layer.
-    fn read_layer_record(&self, diff_id: &Digest) -> Result<Option<LayerRecord>, StoreError> {
+    pub(super) fn read_layer_record(&self, diff_id: &Digest) -> Result<Option<LayerRecord>, StoreError> {
         let path = self.layers_directory().join(diff_id.hex()).join(RECORD);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,

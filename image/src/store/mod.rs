@@ -8,6 +8,8 @@
 //!   blobs/sha256/HEX          manifests, configurations, layers as they came: verified, immutable (and blobs/sha512)
 //!   layers/HEX/layer.json     one unpacked layer, by diff id: its size and its short name
 //!   layers/HEX/diff/          its tree, with whiteouts as overlayfs has them: immutable
+//!   layers/HEX/synced         exists if the layer is known to be on the disk, even without an image
+//!   steps/HEX                 the result of a build step, by its cache key (see `steps`)
 //!   l/SHORT -> ../layers/HEX/diff    so that a mount of 200 layers fits into one page of options
 //!   locks/HEX                 flock: held while a layer is fetched and unpacked
 //!   work/RANDOM/              unfinished files of one process and what it protects (see `lease`)
@@ -16,7 +18,7 @@
 //! Invariants:
 //! - A blob or layer is renamed to its final name only when it is complete and verified.
 //! - An image is listed in `index.json` only once all its blobs and layers are installed and synced to disk.
-//! - Nothing is removed that index.json or a running process's work directory refers to.
+//! - Nothing is removed that index.json, a step's result or a running process's work directory refers to.
 //! - No lock is held for long: unpacking and deleting trees happen outside of the store's lock.
 //!
 //! A process killed at any point leaves at most a work directory, a link without its layer, or blobs and layers without an image. The next
@@ -30,12 +32,14 @@ mod last_use;
 mod layers;
 mod lease;
 mod remove;
+mod steps;
 mod unsynced;
 
 pub use self::lease::Lease;
 pub use self::unsynced::IndexVersion;
 pub use error::StoreError;
-pub use image::{Image, ImageUser, Layer, Removed};
+pub use image::{Image, ImageUser, Layer, Removed, overlay_lowers};
+pub use steps::{StepResult, StoredStep};
 
 pub(crate) use self::lease::{GcRoots, WorkDir};
 pub(crate) use error::IoContext;
@@ -68,7 +72,7 @@ impl ImageStore {
     /// # Errors
     /// If the directory cannot be made.
     pub fn open(root: &Path) -> Result<ImageStore, StoreError> {
-        for directory in ["blobs/sha256", "blobs/sha512", "layers", "l", "locks", "work"] {
+        for directory in ["blobs/sha256", "blobs/sha512", "layers", "l", "locks", "steps", "work"] {
             let path = root.join(directory);
             if !path.is_dir() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).during("create directory", &path)?;
@@ -229,6 +233,16 @@ impl ImageStore {
     ) -> Result<(), StoreError> {
         // Sync first: the index must not refer to data that a power failure could lose.
         self.sync_file_system()?;
+        self.list_synced_image(id, record, names)
+    }
+
+    /// Like [`ImageStore::commit_image`], for an image whose blobs and layers are on the disk.
+    pub(crate) fn list_synced_image(
+        &self,
+        id: &ImageId,
+        record: ImageRecord,
+        names: &[Reference],
+    ) -> Result<(), StoreError> {
         let _lock = self.lock_exclusive()?;
         let mut index = self.read_index()?;
         index.insert_image(id, record, names);
@@ -401,7 +415,9 @@ impl ImageStore {
         self.root.join("work")
     }
 
-    fn links_directory(&self) -> PathBuf {
+    /// The directory that the names of [`overlay_lowers`] are relative to.
+    #[must_use]
+    pub fn links_directory(&self) -> PathBuf {
         self.root.join("l")
     }
 

@@ -177,7 +177,7 @@ impl ImageStore {
         stale_work_dirs.iter().try_for_each(|path| lease::remove_tree(path))
     }
 
-    /// Removes everything that neither an image nor a running process needs. The caller holds the store's lock.
+    /// Removes everything that no image, build step or running process needs. The caller holds the store's lock.
     fn collect_garbage(
         &self,
         image_index: &Index,
@@ -185,8 +185,8 @@ impl ImageStore {
         stale_work_dirs: Vec<PathBuf>,
     ) -> Result<Garbage, StoreError> {
         let mut garbage = Garbage { trees: stale_work_dirs, layers: Vec::new() };
-        let needed_layers: BTreeSet<Digest> =
-            image_index.images.values().flat_map(|record| &record.layers).chain(&gc_roots.layers).copied().collect();
+        let mut needed_layers = BTreeSet::from_iter(self.layers_of_steps()?);
+        needed_layers.extend(image_index.images.values().flat_map(|record| &record.layers).chain(&gc_roots.layers));
         let needed_blobs: BTreeSet<Digest> = image_index
             .images
             .iter()

@@ -65,8 +65,9 @@ impl Runtime {
         // The cgroup parent is fixed at creation, whatever later commands are configured with.
         let parent = config.cgroup_parent.as_ref().unwrap_or(&self.roots().cgroup_parent);
         config.cgroup_parent = Some(normalize_cgroup_parent(parent)?);
-        let (image, _lease) = self.images().resolve_pinned(&config.image)?;
-        let mut resolved_config = resolve::merge_with_image_config(&config, &image.config)?;
+        let leased = config.build_step.is_none().then(|| self.images().resolve_pinned(&config.image)).transpose()?;
+        let image = leased.as_ref().map(|(image, _lease)| image);
+        let mut resolved_config = config.merged_with(image.map_or(&ImageConfig::default(), |image| &image.config))?;
         validate_container_config(&config)?;
         self.resolve_namespace_owners(&mut config);
         config.endpoints.iter_mut().for_each(|endpoint| self.record_provisional_network_name(endpoint));
@@ -85,12 +86,12 @@ impl Runtime {
                 id: id.clone(),
                 name: name.clone(),
                 created: crate::kernel::process::now(),
-                image_id: image.id.to_string(),
+                image_id: image.map(|image| image.id.to_string()).unwrap_or_default(),
                 config,
                 resolved: resolved_config,
                 mounts: Vec::new(),
             };
-            self.create_mounts_and_record(record, &image, will_start).map(|()| name)
+            self.create_mounts_and_record(record, image, will_start).map(|()| name)
         });
         match result {
             Ok(name) => {
@@ -120,8 +121,12 @@ impl Runtime {
         Err(Error::InvalidName(String::new()))
     }
 
-    fn create_mounts_and_record(&self, record: ContainerRecord, image: &Image, will_start: bool) -> Result<()> {
+    fn create_mounts_and_record(&self, record: ContainerRecord, image: Option<&Image>, will_start: bool) -> Result<()> {
         let mut mount_points = self.requested_mounts(&record.config)?;
+        // A build step has no volumes.
+        let Some(image) = image else {
+            return self.write_new_container(ContainerRecord { mounts: mount_points, ..record }, will_start);
+        };
         add_image_volumes(&image.config, &mut mount_points)?;
         self.mount_owned_volumes(&record, image, &mut mount_points)?;
         // Take leases that keep the container's mounted images from being deleted. They are needed until the container's configuration is

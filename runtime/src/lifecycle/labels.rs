@@ -70,6 +70,10 @@ impl Runtime {
         for mount_point in &record.mounts {
             match &mount_point.kind {
                 MountType::Volume { name, .. } => self.label_volume(name, mount_point.read_only, labels),
+                MountType::Bind { source, .. } if record.config.build_step.is_some() => {
+                    selinux::relabel_unless_labelled(source, &labels.shared)
+                        .map_err(Error::file_error("label", source))?
+                }
                 MountType::Bind { source, relabel, .. } if matches!(relabel.as_str(), "z" | "Z") => {
                     let label = if relabel == "Z" { &labels.files } else { &labels.shared };
                     match self.label_bind_source(source, mount_point.read_only, label) {

@@ -1,5 +1,6 @@
 //! The container lifecycle: create, start, stop, remove, and recovery after a kill. One file for each operation.
 
+mod build_step;
 mod connect;
 pub(crate) mod copy_up;
 pub(crate) mod create;

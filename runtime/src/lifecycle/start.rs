@@ -28,8 +28,8 @@ use crate::kernel::process::ProcessId;
 use crate::kernel::secret_files::ContentsMemfd;
 use crate::kernel::selinux::{self, Labels};
 use crate::kernel::{
-    self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, Namespace, Namespaces, Rootfs,
-    Seccomp, descriptors, process,
+    self, AppArmor, CgroupPath, Contents, FileBind, KernelConfig, Layers, Mount, MountKind, Namespace, Namespaces,
+    Rootfs, Seccomp, descriptors, process,
 };
 use crate::launch::Launch;
 use crate::lifecycle::create::ensure_bind_sources;
@@ -398,6 +398,7 @@ impl Runtime {
             auto_remove: config.auto_remove,
             release: Some(skep_common::release::CURRENT.to_owned()),
             is_task: record.is_task(),
+            is_build_step: config.build_step.is_some(),
             stdin_open: config.stdin_open,
             stdin_once: config.stdin_once,
             stop_signal: signal::parse(&resolved_config.stop_signal)?,
@@ -436,15 +437,21 @@ impl Runtime {
 
     pub(crate) fn build_rootfs_config(&self, record: &ContainerRecord) -> Result<Rootfs> {
         let paths = self.container_paths(&record.id);
-        let Layers { base: lower_base, names: mut lower_layers } = self.image_layers_by_id(&record.image_id)?;
-        // Add skep's init layer as the lowest overlayfs layer. The image's files then take precedence over it, and its files do not appear
-        // as changes made by the container.
-        lower_layers.push(self.ensure_init_layer(&paths)?.display().to_string());
+        let (layers, upper, work) = match &record.config.build_step {
+            Some(step) => (step.layers.clone(), step.upper(), step.directory.join("work")),
+            None => {
+                let mut layers = self.image_layers_by_id(&record.image_id)?;
+                // Add skep's init layer as the lowest overlayfs layer. The image's files then take precedence over it, and its files do
+                // not appear as changes made by the container.
+                layers.names.push(self.ensure_init_layer(&paths)?.display().to_string());
+                (layers, paths.overlay_upper_dir(), paths.overlay_work_dir())
+            }
+        };
         Ok(Rootfs {
-            lower_base,
-            lower: lower_layers,
-            upper: paths.overlay_upper_dir(),
-            work: paths.overlay_work_dir(),
+            lower_base: layers.base,
+            lower: layers.names,
+            upper,
+            work,
             merged: paths.rootfs(),
             read_only: record.config.read_only,
             volatile: record.config.auto_remove,
@@ -492,7 +499,18 @@ impl Runtime {
             }
             true
         });
-        resolve::to_kernel_mounts(&mount_points, |name| self.volumes().data(name), |id| self.image_layers_by_id(id))
+        let mut mounts = resolve::to_kernel_mounts(
+            &mount_points,
+            |name| self.volumes().data(name),
+            |id| self.image_layers_by_id(id),
+        )?;
+        for mount in &mut mounts {
+            if let MountKind::Bind { own_ids, .. } = &mut mount.kind {
+                // A build stores its files with the container's IDs, as a volume does.
+                *own_ids |= record.config.build_step.is_some();
+            }
+        }
+        Ok(mounts)
     }
 
     /// The mounts and generated `/etc` files of a stopped container, for `cp`. Missing bind sources are created, as at a start.
@@ -544,7 +562,11 @@ impl Runtime {
         let etc_files =
             etc_files.map(|(source, target)| FileBind { source, target: target.to_owned(), read_only: false });
         let generated_files = shared_files.unwrap_or(&etc_files).iter().cloned();
-        let is_overridden = |file: &FileBind| record.mounts.iter().any(|mount_point| mount_point.target == file.target);
+        let is_overridden = |file: &FileBind| {
+            // As in BuildKit, a build step may write the image's own /etc/hostname.
+            (record.config.build_step.is_some() && file.target == "/etc/hostname")
+                || record.mounts.iter().any(|mount_point| mount_point.target == file.target)
+        };
         // Mount the generated `/etc` files read-only if this container's root file system is read-only, even if they are shared from
         // another container.
         let with_rootfs_access = |file: FileBind| FileBind { read_only: record.config.read_only, ..file };
@@ -693,7 +715,7 @@ fn read_shim_start_report(socket: &UnixStream, has_shim_died: impl Fn() -> bool)
 #[derive(Debug, Default)]
 pub(crate) struct Launched {
     /// `None` if no attach was requested, or the container is already running.
-    session: Option<Session>,
+    pub(super) session: Option<Session>,
     /// Warnings for the user.
     warnings: Vec<String>,
 }

@@ -13,7 +13,7 @@ pub use skep_common::HealthCheck;
 use skep_net::{PortMapping, PublishedPort};
 
 pub use crate::cdi::DeviceRequest;
-pub use crate::kernel::{BlockLimit, BlockLimitKind, CgroupLimits, Device, MemoryFile, OwnIds, Ulimit};
+pub use crate::kernel::{BlockLimit, BlockLimitKind, CgroupLimits, Device, Layers, MemoryFile, OwnIds, Ulimit};
 
 /// Version of config.json and state.json that this module writes.
 pub(crate) const VERSION: u32 = 1;
@@ -24,6 +24,9 @@ pub(crate) const VERSION: u32 = 1;
 pub struct ContainerConfig {
     /// The image: a reference, an ID or an ID prefix. It must be present on this host.
     pub image: String,
+    /// The root file system of a build step, which has no image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_step: Option<StepRoot>,
     /// A preassigned ID of 64 hexadecimal digits; `None` generates one.
     pub id: Option<String>,
     /// The name; `None` generates one.
@@ -160,6 +163,22 @@ pub struct ContainerConfig {
     /// The Engine API request as the client wrote it, for `inspect`. The runtime reads only its ranges of host ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<serde_json::Value>,
+}
+
+/// The root file system of a build step. The build owns these files, and also the sources of the step's bind mounts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepRoot {
+    /// The lower layers; at least one.
+    pub layers: Layers,
+    /// The parent of the overlay's upper and work directories.
+    pub directory: PathBuf,
+}
+
+impl StepRoot {
+    /// The directory with the step's changes, in the format of overlayfs. It outlives the container.
+    pub fn upper(&self) -> PathBuf {
+        self.directory.join("upper")
+    }
 }
 
 /// A mount as the user specified it.

@@ -28,7 +28,7 @@ pub(super) struct Client {
     /// When this client's hold, which keeps the container frozen, expires unless another keepalive arrives.
     pub(super) keepalive: Option<Alarm>,
     /// Whether this client started the container.
-    first: bool,
+    pub(super) first: bool,
     /// Whether the client has detached.
     detached: bool,
 }

@@ -19,6 +19,10 @@ impl Shim {
     /// Supervises the container until its last run has ended.
     pub(super) fn run_event_loop(&mut self) {
         loop {
+            if self.rules.is_build_step && !self.clients.iter().any(|client| client.first && !client.is_disconnected())
+            {
+                self.kill_all_processes();
+            }
             for (source, events) in self.poll_events() {
                 self.dispatch_event(source, events);
             }

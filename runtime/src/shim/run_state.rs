@@ -69,6 +69,7 @@ pub(super) struct SupervisionSettings {
     pub(super) policy: RestartPolicy,
     pub(super) auto_remove: bool,
     pub(super) is_task: bool,
+    pub(super) is_build_step: bool,
     /// Close standard input when the first client that wrote to it disconnects.
     pub(super) stdin_once: bool,
     pub(super) stop_signal: i32,
@@ -89,6 +90,7 @@ impl SupervisionSettings {
             policy: launch.restart,
             auto_remove: launch.auto_remove,
             is_task: launch.is_task,
+            is_build_step: launch.is_build_step,
             stdin_once: launch.stdin_once,
             stop_signal: launch.stop_signal,
             stop_timeout: launch.stop_timeout,

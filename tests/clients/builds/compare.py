@@ -1,13 +1,17 @@
-"""Builds generated Dockerfiles with BuildKit and with skep, twice with an edit in between, and compares the images.
+"""Builds generated Dockerfiles with BuildKit and with skep, again after each edit, and compares the images.
 
-usage: compare.py --work DIRECTORY --buildx PROGRAM --docker HOST --registry ADDRESS --buildah PROGRAM... -- SKEP...
+usage: compare.py --work DIRECTORY --buildx PROGRAM --docker HOST --registry ADDRESS [--seeds FIRST-LAST | --only EXPRESSION] -- SKEP...
+
+By default, the Dockerfiles together have every feature once. A seed gives one Dockerfile of random features, and random edits.
 """
 
 import argparse
+import atexit
 import functools
 import hashlib
 import http.server
 import io
+import itertools
 import os
 import random
 import re
@@ -20,20 +24,20 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import images
-from features import ALWAYS, FEATURES, HEREDOCS, Link, Mode
+from features import FEATURES, Link, Mode
 
 FEATURES_PER_DOCKERFILE = 8
-PRUNE_INTERVAL = 3
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 # Equal sizes and times are the hardest case for a cache, but BuildKit's file transfer takes them for an unchanged file.
-MTIMES = {"1": 1_000_000_000, "2": 1_000_000_060}
+FIRST_MTIME, MTIME_STEP = 1_000_000_000, 60
+VERSIONS = ["1", "2"]
 
 
 class Builder:
     """A client and its image store."""
 
-    def __init__(self, name, client, build, environment, version=None):
-        self.name, self.client, self.build_command, self.environment, self.version = name, client, build, environment, version
+    def __init__(self, name, client, build, environment):
+        self.name, self.client, self.build_command, self.environment = name, client, build, environment
 
     def run(self, *arguments, data=None):
         result = subprocess.run([*self.client, *arguments], env=self.environment, input=data or b"", capture_output=True)
@@ -49,23 +53,23 @@ class Builder:
 
 
 class Project:
-    """A Dockerfile of several features and its context, before or after the edit."""
+    """A Dockerfile of several features and its context. `versions` has the value of `{v}` for each feature."""
 
-    def __init__(self, features, values):
-        self.features, self.values = features, values
+    def __init__(self, features, versions, values):
+        self.features, self.versions, self.values = features, versions, values
         self.flags = [self.fill(feature, flag) for feature in features for flag in feature.flags]
         base = "".join(self.texts("base")) or "busybox"
         self.dockerfile = "\n".join([*self.texts("head"), *self.texts("stages"), f"FROM {base}", *self.texts("steps"), ""])
 
     def fill(self, feature, text):
-        for name, value in self.values.items():
+        for name, value in (self.values | {"v": self.versions[feature.name]}).items():
             text = text.replace("{" + name + "}", value)
         return text.replace("%%", feature.name)
 
     def texts(self, part):
         return [self.fill(feature, getattr(feature, part)) for feature in self.features if getattr(feature, part)]
 
-    def write(self, context):
+    def write(self, context, mtime):
         shutil.rmtree(context, ignore_errors=True)
         context.mkdir(parents=True)
         (context / "Dockerfile").write_text(self.dockerfile)
@@ -75,7 +79,7 @@ class Project:
             for name, content in feature.files.items():
                 self.write_file(feature, context / self.fill(feature, name), content)
         for path in context.rglob("*"):
-            os.utime(path, (MTIMES[self.values["v"]],) * 2, follow_symlinks=False)
+            os.utime(path, (mtime, mtime), follow_symlinks=False)
 
     def write_file(self, feature, path, content):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -85,7 +89,7 @@ class Project:
             path.write_text(content.text)
             path.chmod(int(self.fill(feature, content.mode), 8))
         elif callable(content):
-            path.write_bytes(content(self.values["v"]))
+            path.write_bytes(content(self.versions[feature.name]))
         else:
             path.write_text(self.fill(feature, content))
 
@@ -97,6 +101,7 @@ class Project:
             "file on stdin": (["-f", "-", "."], self.dockerfile.encode()),
             "only stdin": (["-"], self.dockerfile.encode()),
             "archive": (["-"], pack(context)),
+            "git": ([self.fill(self.features[0], "{git}#v{v}")], b""),
             "url": ([f"{self.values['url']}/context.tgz"], b""),
         }[source]
 
@@ -108,31 +113,38 @@ def pack(context):
     return output.getvalue()
 
 
-def deal(seed):
-    """Distributes all features over Dockerfiles.
-
-    After a step that has changed, all steps run again. So a feature whose edit only the cache can miss comes first in its Dockerfile.
-    """
-    generator = random.Random(seed)
-    features = generator.sample(FEATURES, len(FEATURES))
-    groups = [[feature] for feature in features if feature.has_hidden_edit()]
-    for feature in features:
-        if not feature.has_hidden_edit():
-            candidates = [group for group in groups if fits(feature, group)]
-            if candidates:
-                generator.choice(candidates).append(feature)
-            else:
-                groups.append([feature])
+def deal_all():
+    """Distributes all features over Dockerfiles."""
+    groups = []
+    for feature in FEATURES:
+        if groups and fits(feature, groups[-1]):
+            groups[-1].append(feature)
+        else:
+            groups.append([feature])
     return groups
 
 
 def fits(feature, group):
-    if len(group) == FEATURES_PER_DOCKERFILE or feature.alone or group[0].alone or feature.since != group[0].since:
-        return False
-    # One refusal would hide whether the other features are refused too. All here-documents are refused by one rule.
-    if feature.since not in [ALWAYS, HEREDOCS]:
+    if len(group) == FEATURES_PER_DOCKERFILE or feature.alone or group[0].alone:
         return False
     return not (feature.base and any(other.base for other in group))
+
+
+def edit_all(features):
+    """The versions of the features in each build. After a step that has changed, all steps run again, so the last feature changes first."""
+    names = [feature.name for feature in features]
+    return [{name: VERSIONS[name in names[start:]] for name in names} for start in sorted({len(names), len(names) // 2, 0}, reverse=True)]
+
+
+def generate(seed):
+    """Some features, and their versions before and after an edit of one or two."""
+    generator = random.Random(seed)
+    first, *others = generator.sample(FEATURES, generator.randint(2, 4))
+    features = [first]
+    features.extend(feature for feature in others if fits(feature, features))
+    before = {feature.name: generator.choice(VERSIONS) for feature in features}
+    edits = {feature.name: VERSIONS[before[feature.name] == "1"] for feature in generator.choices(features, k=2)}
+    return features, [before, before | edits]
 
 
 class Comparison:
@@ -140,31 +152,31 @@ class Comparison:
         self.work = options.work
         self.served = self.work / "served"
         self.served.mkdir(parents=True)
-        environment = {"PATH": PATH, "HOME": str(self.work), "DOCKER_HOST": options.docker}
-        self.reference = Builder("BuildKit", ["docker"], [options.buildx, "build", "--provenance=false"], environment)
-        self.skeps = [self.skep(options.skep, program) for program in options.buildah]
-        self.builders = [self.reference, *self.skeps]
+        environment = {"PATH": PATH, "HOME": str(self.work), "BUILD_SECRET": "from a variable"}
+        docker = environment | {"DOCKER_HOST": options.docker}
+        self.reference = Builder("BuildKit", ["docker"], [options.buildx, "build", "--provenance=false"], docker)
+        self.skep = Builder("skep", options.skep, [*options.skep, "build"], os.environ | environment)
         handler = type("Quiet", (http.server.SimpleHTTPRequestHandler,), {"log_message": lambda *_: None})
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(handler, directory=self.served))
         threading.Thread(target=server.serve_forever, daemon=True).start()
         key = self.work / "key"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True, env=environment)
         architecture = self.reference.run("version", "--format", "{{.Server.Arch}}").decode().strip()
-        self.values = {"url": f"http://127.0.0.1:{server.server_port}", "key": str(key), "arch": architecture}
-        self.compared = self.refused = 0
+        url = f"http://127.0.0.1:{server.server_port}"
+        self.values = {"url": url, "git": self.serve_repository(environment), "key": str(key), "arch": architecture}
+        self.mtimes = itertools.count(FIRST_MTIME, MTIME_STEP)
+        self.compared = 0
         self.prepare_images(options.registry)
 
-    def skep(self, command, buildah):
-        text = subprocess.check_output([buildah, "--version"], text=True)
-        version = tuple(map(int, re.search(r"version (\d+)\.(\d+)", text).groups()))
-        name = "buildah-%d.%d" % version
-        directory = self.work / name
-        directory.mkdir()
-        (directory / "buildah").symlink_to(buildah)
-        # Each buildah gets its own stores. It keeps cache mounts in TMPDIR.
-        roots = {variable: f"{os.environ[variable]}/{name}" for variable in ["SKEP_ROOT", "SKEP_RUN_ROOT"]}
-        environment = os.environ | roots | {"PATH": f"{directory}:{PATH}", "TMPDIR": str(directory)}
-        return Builder(name, command, [*command, "build"], environment, version)
+    def serve_repository(self, environment):
+        """Starts a Git server, whose repository has a tag for each version. Returns its URL."""
+        script = """git init -qb main repository && cd repository && mkdir sub && echo a >sub/a && chmod 700 sub/a && ln -s sub/a link
+            printf 'FROM busybox\\nCOPY . /context\\n' >Dockerfile
+            for v in 1 2; do echo $v >version; git add .; git -c user.name=test -c user.email=test@test commit -qm $v; git tag v$v; done"""
+        subprocess.run(["sh", "-ec", script], cwd=self.work, check=True, env=environment)
+        command = ["git", "daemon", "--export-all", "--listen=127.0.0.1", f"--base-path={self.work}"]
+        atexit.register(subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).terminate)
+        return "git://127.0.0.1/repository"
 
     def prepare_images(self, registry):
         """Fills the registry, and prepares the two versions of the local image that hides one of them."""
@@ -181,49 +193,37 @@ class Comparison:
         }.items():
             build(f"{registry}/library/{name}", steps)
             self.reference.run("push", f"{registry}/library/{name}")
-        for version in MTIMES:
+        for version in VERSIONS:
             build(f"local:{version}", f"RUN echo local {version} >/origin")
-        saved = self.reference.run("save", "local")
-        for skep in self.skeps:
-            skep.run("load", data=saved)
+        self.skep.run("load", data=self.reference.run("save", "local"))
 
-    def check(self, features, unique):
-        """Builds one Dockerfile before and after the edit. Returns the faults."""
+    def check(self, features, builds, unique):
+        """Builds one Dockerfile in each of its versions. Returns the faults."""
         context = self.work / "contexts" / unique
-        leftovers = [path.replace("%%", feature.name) for feature in features for path in feature.leftovers]
-        for version in MTIMES:
-            (self.served / "file").write_text(version)
-            os.utime(self.served / "file", (MTIMES[version],) * 2)
-            checksum = "sha256:" + hashlib.sha256(version.encode()).hexdigest()
-            project = Project(features, self.values | {"v": version, "unique": unique, "checksum": checksum})
-            project.write(context)
-            (self.served / "context.tgz").write_bytes(pack(context))
-            os.utime(self.served / "context.tgz", (MTIMES[version],) * 2)
+        for number, versions in enumerate(builds):
+            # The served file and the local base image change with the first feature.
+            shared, mtime = versions[features[0].name], next(self.mtimes)
+            checksum = "sha256:" + hashlib.sha256(shared.encode()).hexdigest()
+            project = Project(features, versions, self.values | {"unique": unique, "checksum": checksum})
+            project.write(context, mtime)
+            for name, content in {"file": shared.encode(), "context.tgz": pack(context)}.items():
+                (self.served / name).write_bytes(content)
+                os.utime(self.served / name, (mtime, mtime))
 
             def build(builder):
-                builder.run("tag", f"local:{version}", "shadowed")
+                if "shadowed" in repr([project.dockerfile, project.flags]):
+                    builder.run("tag", f"local:{shared}", "shadowed")
                 return builder.build(project, context)
 
             with ThreadPoolExecutor() as pool:
-                expected, *results = pool.map(build, self.builders)
-            if isinstance(expected, str):
-                return [f"BuildKit fails: {expected[-400:]}"]
-            faults = [
-                f"{skep.name}, build {version}: {fault}"
-                for skep, result in zip(self.skeps, results)
-                for fault in self.judge(skep.version < features[0].since, expected, result, leftovers)
-            ]
-            if faults:
-                return [*faults, project.dockerfile]
+                expected, result = pool.map(build, [self.reference, self.skep])
+            self.compared += 1
+            outputs = {"BuildKit": expected, "skep": result}
+            faults = [f"{name} fails: {output[-400:]}" for name, output in outputs.items() if isinstance(output, str)]
+            if faults := faults or images.differences(expected, result):
+                return [f"in build {number + 1}:", *faults, project.dockerfile]
+        shutil.rmtree(context)
         return []
-
-    def judge(self, must_refuse, expected, result, leftovers):
-        if isinstance(result, str):
-            self.refused += 1
-            return [] if must_refuse and "BUILDKIT_HOST" in result else [f"fails: {result[-250:]}"]
-        self.compared += 1
-        result = {path: entry for path, entry in result.items() if path in expected or path not in leftovers}
-        return images.differences(expected, result) + (["is not refused"] if must_refuse else [])
 
 
 def main():
@@ -231,29 +231,28 @@ def main():
     parser.add_argument("--work", type=Path, required=True)
     for name in ["--buildx", "--docker", "--registry"]:
         parser.add_argument(name, required=True)
-    parser.add_argument("--buildah", action="append", required=True)
-    parser.add_argument("--seeds", default="1", help="separated by commas")
+    parser.add_argument("--seeds", help="a range, such as 1-100")
     parser.add_argument("--only", help="build each feature whose name matches this expression, alone")
     parser.add_argument("skep", nargs="+")
     options = parser.parse_args()
-    comparison = Comparison(options)
-    if options.only:
-        groups = [[feature] for feature in FEATURES if re.fullmatch(options.only, feature.name)]
+    if options.seeds:
+        first, _, last = options.seeds.partition("-")
+        cases = {f"seed{seed}": generate(seed) for seed in range(int(first), int(last or first) + 1)}
     else:
-        groups = [group for seed in options.seeds.split(",") for group in deal(seed)]
+        groups = [[feature] for feature in FEATURES if re.fullmatch(options.only, feature.name)] if options.only else deal_all()
+        cases = {f"project{number}": (features, edit_all(features)) for number, features in enumerate(groups)}
+    comparison = Comparison(options)
     failed = 0
-    for number, features in enumerate(groups):
-        # buildah reads every cached image at every step.
-        if number % PRUNE_INTERVAL == 0:
-            for skep in comparison.skeps:
-                skep.run("builder", "prune", "-f")
-        faults = comparison.check(features, f"project{number}")
-        failed += bool(faults)
-        print("FAIL" if faults else "ok  ", *(feature.name for feature in features), flush=True)
-        for fault in faults:
-            print("   ", fault, flush=True)
-    print(f"{len(groups)} Dockerfiles, {comparison.compared} images compared, {comparison.refused} builds refused, {failed} failed")
-    sys.exit(1 if failed or not groups else 0)
+    with open(options.work / "progress", "w", buffering=1) as progress:
+        for name, (features, builds) in cases.items():
+            faults = comparison.check(features, builds, name)
+            failed += bool(faults)
+            report = "\n    ".join([" ".join(["FAIL" if faults else "ok  ", name, *(feature.name for feature in features)]), *faults])
+            print(report, file=progress)
+            if faults:
+                print(report, flush=True)
+    print(f"{len(cases)} Dockerfiles, {comparison.compared} images compared, {failed} failed")
+    sys.exit(1 if failed or not cases else 0)
 
 
 if __name__ == "__main__":

@@ -4,12 +4,6 @@ import io
 import tarfile
 from dataclasses import dataclass, field
 
-ALWAYS = (0, 0)
-HEREDOCS = (1, 36)
-# Debian's buildah lacks the feature, and the newest one has it.
-NEWEST = (1, 43)
-NEVER = (999, 0)
-
 
 @dataclass
 class Feature:
@@ -20,26 +14,14 @@ class Feature:
     stages: str = ""
     # The image of the last stage. A Dockerfile has only one feature that sets it.
     base: str = ""
-    # The build context. `{v}` is 1 in the first build and 2 in the second, here and in all other texts.
+    # The build context. An edit changes `{v}` between 1 and 2, here and in all other texts.
     files: dict = field(default_factory=dict)
     flags: tuple = ()
     ignore: str = ""
-    # skep must refuse the feature with a buildah before this version.
-    since: tuple = ALWAYS
     # Whether it changes what other features rely on, and so needs a Dockerfile of its own.
     alone: bool = False
-    # How the builder gets its input: "directory", "file on stdin", "only stdin", "archive" or "url".
+    # How the builder gets its input: "directory", "file on stdin", "only stdin", "archive", "url" or "git".
     source: str = "directory"
-    # The empty directories that buildah 1.28 leaves above a mount's target.
-    leftovers: tuple = ()
-
-    def has_hidden_edit(self):
-        """Whether the edit changes what the steps read, but not the text that a cache compares."""
-        others = repr([self.head, self.stages, self.base, self.files, self.flags, self.ignore, self.steps])
-        if "{v}" in self.steps:
-            # buildah's cache key omits the values of arguments and some flags.
-            return self.steps.startswith(("ARG", "COPY --ch"))
-        return any(word in others for word in ["{v}", "shadowed", "{url}", ".tar"])
 
 
 @dataclass
@@ -68,6 +50,17 @@ def archive(compression=""):
     return pack
 
 
+def bare_archive(version):
+    """An archive without entries for its directories."""
+    output = io.BytesIO()
+    with tarfile.open(fileobj=output, mode="w:xz") as packed:
+        for name, kind, target in [("./d/e/file", tarfile.REGTYPE, ""), ("d/hard", tarfile.LNKTYPE, "./d/e/file"), ("soft", tarfile.SYMTYPE, version)]:
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.linkname, entry.mode = kind, target, 0o4750
+            packed.addfile(entry, io.BytesIO())
+    return output.getvalue()
+
+
 ONE = {"%%.txt": "{v}"}
 TREE = {"%%/a.txt": "{v}", "%%/b.log": "b", "%%/sub/c.txt": "c", "%%/sub/d.log": "{v}", "%%/link": Link("a.txt")}
 STAGE = "FROM busybox AS %%\nCOPY %%.txt /made/file"
@@ -78,10 +71,15 @@ FEATURES = [
     F("env", 'ENV A_{v}=1 B="two words" C=a\\ b\nENV D the  rest\nENV E=$B F=${NONE:-x} G=${B:+y} H=\'$B\''),
     F("env-order", "ENV O=old\nENV O=new P=$O"),
     F("env-nested", "ENV N1=a\nENV N2=${NONE:-${N1}-b}"),
-    F("env-unset", "ENV N3=${NONE-c}", since=NEVER),
+    F("env-unset", "ENV N3=${NONE-c}"),
     F("env-quotes", r'''ENV Q1="a\\b" Q2="a\b \$c \"d\"" Q3='a\b "c"' Q4=\$e Q5=f$ Q6=ü'''),
-    F("env-trim", "ENV T=a.b.c\nENV T1=${T#*.} T2=${T%.*} T3=${T##*.}", since=NEWEST),
-    F("env-replace", "ENV R=a.b.c\nENV R1=${R/./-} R2=${R//./-}", since=NEWEST),
+    F("env-trim", "ENV T=a.b.c\nENV T1=${T#*.} T2=${T%.*} T3=${T##*.}"),
+    F("env-replace", "ENV R=a.b.c\nENV R1=${R/./-} R2=${R//./-}"),
+    F("env-special", "ENV S1=a$1b S2=$$x S3=a$ S4=${S0:-\"x y\"} S5=\"${S0:-'z'}\" S6=$-"),
+    F("env-empty", "ENV EE=\nENV E1=${EE-a} E2=${EE:-b} E3=${EE+c} E4=${EE:+d} E5=\"\""),
+    F("arg-proxy", "RUN echo $http_proxy $NO_PROXY >/%%", flags=("--build-arg=http_proxy=http://proxy", "--build-arg=NO_PROXY=a")),
+    F("arg-redeclared", "ARG AX={v}\nARG AX\nARG AY=$AX\nRUN echo $AX $AY >/%%"),
+    F("arg-path", "ARG PHP=8.{v}\nCOPY %%.txt /%%/${PHP}/conf.d/\nCOPY --from=%% /made /%%/from-$PHP", stages=STAGE, files={"%%.txt": "same"}),
     F("arg", "ARG V=0\nARG W=w$V\nRUN echo $V $W >/%%", flags=("--build-arg=V={v}",)),
     F("arg-many", "ARG M1=a M2=b\nRUN echo $M1 $M2 >/%%"),
     F("arg-global", "ARG GL\nRUN echo $GL-$HIDDEN >/%%", head="ARG GL={v}\nARG HIDDEN=x"),
@@ -114,7 +112,7 @@ FEATURES = [
     F("healthcheck", "HEALTHCHECK --interval={v}s --timeout=3s --start-period=4s --retries=5 CMD true  || false"),
     F("healthcheck-exec", 'HEALTHCHECK CMD ["echo", "{v}"]'),
     F("healthcheck-none", "HEALTHCHECK NONE"),
-    F("healthcheck-start", "HEALTHCHECK --start-period=9s --start-interval={v}s CMD true", since=NEWEST),
+    F("healthcheck-start", "HEALTHCHECK --start-period=9s --start-interval={v}s CMD true"),
     F("shell", 'SHELL ["/bin/env", "S={v}", "/bin/sh", "-c"]\nRUN echo $S >/%%\nCMD true'),
     F("shell-inherited", "RUN echo $S >/%%", stages='FROM busybox AS %%\nSHELL ["/bin/env", "S={v}", "/bin/sh", "-c"]', base="%%"),
     F("user", "USER 70:7{v}\nRUN id -u >/tmp/%% && id -g >>/tmp/%%\nUSER root"),
@@ -125,6 +123,10 @@ FEATURES = [
     F("workdir-mount", "USER 70\nWORKDIR /%%\nRUN --mount=source=%%.txt,target=m cp m kept\nUSER 0", files=ONE),
     F("workdir-copy", "WORKDIR /%%\nCOPY --chown=5:6 %%.txt .", files=ONE),
     F("workdir-name", "USER nobody\nWORKDIR /%%\nUSER 70\nWORKDIR /%%-id\nRUN true\nUSER 0"),
+    F("workdir-link", "RUN mkdir /%%-real && ln -s /%%-real /%%\nWORKDIR /%%/{v}\nCOPY %%.txt ../up", files=ONE),
+    F("onbuild-heredoc", "", stages="FROM busybox AS %%\nONBUILD RUN <<END\necho {v} >/%%\nEND", base="%%"),
+    F("onbuild-once", "", stages="FROM busybox AS %%-a\nONBUILD RUN echo {v} >>/%%\nFROM %%-a AS %%", base="%%"),
+    F("syntax-check", "RUN echo {v} >/%%", head="# check=skip=all\n\n# escape=`", alone=True),
     F("onbuild", "ONBUILD RUN echo {v}\nONBUILD COPY --chown=1 a /b"),
     F("onbuild-stage", "RUN cp /triggered /%%", stages="FROM busybox AS %%\nONBUILD COPY %%.txt /triggered\nONBUILD ENV ON=1", base="%%", files=ONE),
     F("onbuild-mount", "", stages="FROM busybox AS %%\nONBUILD RUN --mount=source=%%.txt,target=/m cp /m /%%", base="%%", files=ONE),
@@ -132,21 +134,32 @@ FEATURES = [
     # Syntax.
     F("continuation", "run echo a \\\n# comment\n\n  b{v} \\  \n  >/%%"),
     F("escape", "RUN echo a `\n b >/%%\nCOPY --from=`\nshadowed /origin /%%-origin\n", head="# escape=`", alone=True),
-    F("escape-argument", "ENV ES=a\\b", head="# escape=`", since=NEVER),
+    F("escape-argument", "ENV ES=a\\b ET=`$c EU=\"d`\"\"", head="# escape=`", alone=True),
     F("run-exec", 'RUN ["/bin/sh", "-c", "echo {v} >/%%"]'),
     F("run-shift", 'RUN echo $((1<<{v})) "<<END" >/%%'),
     F("run-environment", "RUN env | grep -v '^HOSTNAME=' | sort >/%%; umask >>/%%"),
     F("run-files", "RUN mkdir /%% && cd /%% && echo {v} >a && ln a b && ln -s a c && mkfifo d && chmod 4711 a && chown 5:6 d"),
     F("run-remove", "RUN mkdir -p /%%/d && touch /%%/d/a /%%/b\nRUN rm -r /%%/d /%%/b && mkdir /%%/d && touch /%%/d/{v}"),
     F("run-in-run", "RUN mkdir /run/%% && echo {v} >/run/%%/file"),
-    F("run-network", "RUN --network=none ls /sys/class/net | grep -c eth >/%% || true", since=NEWEST),
-    F("heredoc-run", "RUN <<END\necho {v} >/%%\nFROM=1\nEND", since=HEREDOCS),
-    F("heredoc-input", "RUN cat <<END >/%%\nenv {v} $HOME\nEND", since=HEREDOCS),
-    F("heredoc-copy", "ARG HC=x\nCOPY <<END /%%\n{v} $HC\nEND", since=HEREDOCS),
-    F("heredoc-quoted", "COPY <<-'END' /%%\n\t{v} $HOME \"a\"\n\tEND", since=HEREDOCS),
-    F("heredoc-script", "RUN <<END\n#!/bin/sh\necho {v} >/%%\nEND", since=HEREDOCS),
-    F("heredoc-mount", "RUN --mount=type=tmpfs,target=/%%-m <<END\necho {v} >/%%\nEND", since=HEREDOCS),
-    F("heredoc-arg", "ARG HA\nCOPY <<END /%%\n$HA\nEND", flags=("--build-arg=HA={v}",), since=HEREDOCS),
+    F("run-network", "RUN --network=none ls /sys/class/net | grep -c eth >/%% || true"),
+    F("run-root", "RUN ls -A / /etc | grep -v '^%%' >/%%", alone=True),
+    F("run-hostname", "RUN hostname >/%% && echo {v} >/etc/hostname"),
+    F("run-replace", "RUN mkdir -p /%%/d/e && touch /%%/f\nRUN cd /%% && rm -r d f && touch d && mkdir -m 7{v}0 f"),
+    F("run-rename", "RUN mkdir -p /%%/a/b && echo {v} >/%%/a/b/c\nRUN mv /%%/a /%%/z"),
+    F("run-chmod", "RUN mkdir -p /%%/a\nRUN chmod 7{v}1 /%%/a && chown 5 /%%"),
+    F("run-long-names", "RUN mkdir -p /%%/$(seq -s/ 90) && ln -s $(seq -s// 70)/./{v} /%%/link && touch /%%/$(seq -s- 70) && ln /%%/1-* /%%/hard"),
+    F("run-devices", "COPY --from=%% /made /%%", stages="FROM busybox AS %%\nRUN mkdir /made && mknod /made/null c 1 3 && mkfifo /made/{v}"),
+    F("heredoc-run", "RUN <<END\necho {v} >/%%\nFROM=1\nEND"),
+    F("heredoc-input", "RUN cat <<END >/%%\nenv {v} $HOME\nEND"),
+    F("heredoc-copy", "ARG HC=x\nCOPY <<END /%%\n{v} $HC\nEND"),
+    F("heredoc-quoted", "COPY <<-'END' /%%\n\t{v} $HOME \"a\"\n\tEND"),
+    F("heredoc-script", "RUN <<END\n#!/bin/sh\necho {v} >/%%\nEND"),
+    F("heredoc-mount", "RUN --mount=type=tmpfs,target=/%%-m <<END\necho {v} >/%%\nEND"),
+    F("heredoc-arg", "ARG HA\nCOPY <<END /%%\n$HA\nEND", flags=("--build-arg=HA={v}",)),
+    F("heredoc-escapes", "COPY <<END /%%\n'$PATH' \"\\$A\" \\n \\\\ $1 ${NONE:-{v}} a\\\nb\nEND"),
+    F("heredoc-several", "COPY --chmod=700 <<a <<\"b\" /%%/\n{v}\na\n$b\nb\nRUN cat <<A >/%%/c && cat <<-B >/%%/d\n# {v}\nA\n\t$HOME\n\tB"),
+    F("heredoc-tabs", "RUN <<-END\n\techo '\n\t{v}' >/%%\n\tEND"),
+    F("heredoc-interpreter", "USER 70\nRUN <<END\n#!/bin/env sh\necho $0 {v} >/tmp/%%\nEND\nUSER 0"),
     # COPY and ADD.
     F("copy", "COPY %%.txt /%%/new/", files=ONE),
     F("copy-tree", "COPY %% /%%", files=TREE),
@@ -161,7 +174,17 @@ FEATURES = [
     F("copy-chown-arg", "ARG CO\nCOPY --chown=$CO:$CO %%.txt /%%", files={"%%.txt": "same"}, flags=("--build-arg=CO={v}",)),
     F("copy-over", "RUN mkdir -m 700 /%% /%%/sub && chown 5:5 /%% /%%/sub\nCOPY %% /%%", files=TREE),
     F("copy-through-link", "RUN mkdir /%%-real && ln -s %%-real /%%\nCOPY %%.txt /%%/", files=ONE),
-    F("copy-link", "COPY --link %% /%%", files=TREE, since=NEWEST),
+    F("copy-link", "COPY --link %% /%%", files=TREE),
+    F("copy-optional", "COPY %%.txt %%.none* /%%/\nCOPY %%.other* /%%-none/", files=ONE),
+    F("copy-optional-ignored", "COPY %%.txt .%%* /%%/", files=ONE | {".%%rc": ""}, ignore=".%%rc"),
+    F("copy-class", "COPY %%/[a-b].* %%/*/[^c].log /%%/", files=TREE),
+    F("copy-onto-directory", "RUN mkdir /%%\nCOPY %%.txt /%%\nCOPY %%.txt /%%/sub/.", files=ONE),
+    F("copy-onto-link", "RUN touch /%%-real && ln -s /%%-real /%%\nCOPY %%.txt /%%", files=ONE),
+    F("copy-above", "COPY ../../%%.txt /../%%", files=ONE),
+    F("copy-absolute-link", "COPY --from=%% /made/link /%%", stages="FROM busybox AS %%\nRUN mkdir /made && echo {v} >/file && ln -s /file /made/link"),
+    F("copy-removed", "COPY --from=%% /made /%%", stages="FROM busybox AS %%\nRUN mkdir -p /made/d && touch /made/1 /made/2 /made/d/a\nRUN rm -r /made/{v} /made/d && mkdir /made/d"),
+    F("copy-chmod-file", "COPY --chmod=4{v}55 --chown=nobody:root %%.txt /%%/a/b", files={"%%.txt": "same"}),
+    F("copy-later-stage", "COPY --from=%%-b /made /%%", stages="FROM busybox AS %%-a\nCOPY %%.txt /made/a\nFROM scratch AS %%-b\nCOPY --from=%%-a /made /made/b", files=ONE),
     F("copy-archive", "COPY %%.tar /%%/", files={"%%.tar": archive()}),
     F("copy-stage", "COPY --from=%% /made /%%", stages=STAGE, files=ONE),
     F("copy-stage-owner", "COPY --from=%% /made /%%", stages="FROM busybox AS %%\nRUN mkdir /made && cd /made && touch a && ln a b && chown 5:{v} a && chmod 4755 a"),
@@ -169,10 +192,15 @@ FEATURES = [
     F("copy-stage-number", "COPY --from=0 /made /%%", stages=STAGE, files=ONE, alone=True),
     F("add", "ADD --chown=5:6 %% /%%", files=TREE),
     F("add-archive", "ADD %%.tar %%.tgz /%%/", files={"%%.tar": archive(), "%%.tgz": archive("gz")}),
-    F("add-archive-chown", "ADD --chown=5:6 %%.tar /%%/", files={"%%.tar": archive()}),
     F("add-archive-chmod", "ADD --chmod=700 %%.tar /%%/", files={"%%.tar": archive()}),
     F("add-url", "ADD {url}/file /%%/"),
-    F("add-checksum", "ADD --checksum={checksum} {url}/file /%%", since=NEWEST),
+    F("add-checksum", "ADD --checksum={checksum} {url}/file /%%"),
+    F("add-url-file", "ADD --chown=5 --chmod=644 {url}/file?a=b /%%"),
+    F("add-url-archive", "ADD {url}/context.tgz /%%/", alone=True),
+    F("add-archive-bare", "RUN mkdir -p /%%/real && chmod 1777 /%%/real && ln -s real /%%/d\nADD %%.txz /%%", files={"%%.txz": bare_archive}),
+    F("add-not-archive", "ADD %%.tar.gz %%.tar /%%/", files={"%%.tar.gz": "{v}", "%%.tar": ""}),
+    F("add-git", "ADD {git}#v{v} /%%\nADD {git}#main:sub /%%-sub"),
+    F("add-git-directory", "COPY --from=%% /made /%%", stages="FROM busybox AS %%\nADD --keep-git-dir=true {git}#v{v} /r\nRUN ls -A /r >/made"),
     # VOLUME.
     F("volume", 'RUN mkdir /%% && echo {v} >/%%/before\nVOLUME ["/%%"]\nRUN echo {v} >/%%-elsewhere'),
     F("volume-missing", "VOLUME /%% /%%-{v}"),
@@ -190,10 +218,17 @@ FEATURES = [
     F("bind-ignored", "RUN --mount=type=bind,source=%%,target=/%%-m ls /%%-m >/%%", files=TREE, ignore="%%/*.log"),
     F("bind-image", "RUN --mount=type=bind,from=shadowed,target=/%%-m cp /%%-m/origin /%%"),
     F("cache", "RUN --mount=type=cache,id={unique},target=/%%-m echo {v} >/%%-m/file\nRUN --mount=type=cache,id={unique},target=/%%-m cp /%%-m/file /%%"),
-    F("cache-owner", "RUN --mount=type=cache,id={unique}o,target=/%%-m/deep,uid=5,gid=6,mode=0750,sharing=locked stat -c '%u %g %a' /%%-m/deep >/%%", leftovers=("/%%-m",)),
+    F("cache-owner", "RUN --mount=type=cache,id={unique}o,target=/%%-m/deep,uid=5,gid=6,mode=0750,sharing=locked stat -c '%u %g %a' /%%-m/deep >/%%"),
     F("cache-stage", "RUN --mount=type=cache,id={unique}s,from=%%,source=/made,target=/%%-m cp /%%-m/file /%%", stages=STAGE, files=ONE),
     F("cache-over", "RUN mkdir -m 700 /%% && touch /%%/old && chown 5 /%%\nRUN --mount=type=cache,id={unique}v,target=/%% touch /%%/new"),
     F("cache-var", "RUN mkdir /%% && touch /%%/old\nRUN --mount=type=cache,id={unique}w,target=/var/%% true"),
+    F("cache-home", "RUN mkdir /%% && chown 1000 /%%\nUSER 1000\nRUN --mount=type=cache,id={unique}h,target=/%%/.cache/pip,uid=1000 touch /%%/.cache/pip/a /%%/{v}\nUSER 0"),
+    F("cache-private", "RUN --mount=type=cache,id={unique}p,target=/%%-m/a,sharing=private echo {v} >/%%-m/kept"),
+    F("cache-no-shell", "COPY --from=%% /made /%%", stages='FROM scratch AS %%\nCOPY --from=busybox /bin/busybox /\nRUN --mount=type=cache,target=/c ["/busybox", "mkdir", "-p", "/made/{v}"]'),
+    F("cache-through-link", "RUN mkdir /%%-real && ln -s %%-real /%%\nRUN --mount=type=cache,id={unique}l,target=/%%/a/b echo {v} >/%%/file"),
+    F("tmpfs-size", "RUN --mount=type=tmpfs,target=/%%-m,size={v}m cp /bin/sh /%%-m/sh 2>/dev/null; df -k /%%-m | awk '{print $2}' >/%%"),
+    F("secret-required", "RUN --mount=type=secret,id=PATH,required wc -c </run/secrets/PATH >/%%", files={"%%.txt": "same"}, flags=("--secret=id=PATH,source=%%.txt",)),
+    F("secret-variable", "RUN --mount=type=secret,target=/%%-d/%% cp /%%-d/%% /%%", flags=("--secret=id=%%,env=BUILD_SECRET",)),
     F("bind-over", "WORKDIR /%%\nRUN echo old >file\nRUN --mount=source=%%.txt,target=file cp file /%%-copy", files=ONE),
     F("bind-variable", "ARG BV=%%\nRUN --mount=source=$BV/link,target=/%%-m cp /%%-m /%%", files=TREE),
     F("bind-space", 'RUN --mount=type=bind,"source=%% a",target=/%%-m,ro cp /%%-m /%%', files={"%% a": "{v}"}),
@@ -201,10 +236,10 @@ FEATURES = [
     F("bind-context", "RUN --mount=from=%%,target=/%%-m cp /%%-m/a.txt /%%", files=TREE, flags=("--build-context=%%=%%",)),
     F("tmpfs", "RUN --mount=type=tmpfs,target=/%%-m touch /%%-m/file && echo {v} >/%%"),
     F("tmpfs-over", "RUN mkdir /%%-m && touch /%%-m/old\nRUN --mount=type=tmpfs,target=/%%-m ls /%%-m >/%%"),
-    F("secret", "RUN --mount=type=secret,id=%% cp /run/secrets/%% /%%", files={"%%.txt": "same"}, flags=("--secret=id=%%,src=%%.txt",), leftovers=("/run/secrets",)),
+    F("secret", "RUN --mount=type=secret,id=%% cp /run/secrets/%% /%%", files={"%%.txt": "same"}, flags=("--secret=id=%%,src=%%.txt",)),
     F("secret-missing", "RUN --mount=type=secret,id=%%,target=/%%-m test -e /%%-m || echo {v} >/%%"),
     F("secret-owner", "RUN --mount=type=secret,id=%%,target=/%%-m,uid=5,mode=0440 stat -c '%u %a' /%%-m >/%%", files={"%%.txt": "same"}, flags=("--secret=id=%%,src=%%.txt",)),
-    F("ssh", "RUN --mount=type=ssh test -S $SSH_AUTH_SOCK && echo {v} >/%%", flags=("--ssh=default={key}",), leftovers=("/run/buildkit",)),
+    F("ssh", "RUN --mount=type=ssh stat -c '%F %a %n {v}' $SSH_AUTH_SOCK >/%%", flags=("--ssh=default={key}",)),
     # Base images. `shadowed` is local and differs from the registry's; the edit replaces the local one.
     F("from-local", "RUN cp /origin /%%", base="shadowed"),
     F("from-registry", "RUN cp /origin /%%", base="remote"),
@@ -225,6 +260,12 @@ FEATURES = [
     F("target", "RUN false", stages=STAGE, files=ONE, flags=("--target=%%", "--label=t={v}"), alone=True),
     F("context-directory", "COPY --from=%% a.txt /%%", files=TREE, flags=("--build-context=%%=%%",)),
     F("context-image", "COPY --from=%% /origin /%%", flags=("--build-context=%%=docker-image://shadowed",)),
+    F("context-ignored", "COPY --from=%% . /%%", files=TREE | {"%%/.dockerignore": "sub/{v}\n*.log"}, flags=("--build-context=%%=%%",), ignore="%%/a.txt"),
+    F("context-stage", "COPY --from=%% /a.txt /%%", stages="FROM busybox AS %%\nRUN false", files=TREE, flags=("--build-context=%%=%%",)),
+    F("context-base", "COPY --from=%%-b / /%%", stages="FROM %% AS %%-b\nCOPY %%/a.txt /more", files=TREE, flags=("--build-context=%%=%%",)),
+    F("context-replaces-image", "", base="docker.io/library/none:latest", flags=("--build-context=none=docker-image://shadowed",)),
+    F("context-git", "COPY --from=%% version sub /%%/\nRUN --mount=from=%%,target=/%%-m ls -A /%%-m >/%%/list", flags=("--build-context=%%={git}#v{v}",)),
+    F("git", "", source="git", alone=True),
     # The context and the Dockerfile.
     F("ignore", "COPY %% /%%", files=TREE, ignore="%%/**/*.log\n!%%/sub/d.log"),
     F("ignore-edit", "COPY %% /%%", files={"%%/1": "", "%%/2": ""}, ignore="/%%/{v}"),

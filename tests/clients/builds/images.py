@@ -8,9 +8,6 @@ import tarfile
 
 WHITEOUT = ".wh."
 OPAQUE = ".wh..wh..opq"
-# buildah 1.28 leaves the mount points of these files in the image. Every container mounts its own over them.
-MOUNT_POINTS = ["/etc/hostname", "/etc/hosts", "/etc/resolv.conf"]
-EMPTY_FILE = "file 644 0:0 b''"
 CONFIG_KEYS = "User ExposedPorts Env Entrypoint Cmd Volumes WorkingDir Labels StopSignal Healthcheck Shell OnBuild".split()
 
 
@@ -58,7 +55,7 @@ def describe_files(files):
     for path, inode in sorted(files.items()):
         first_name = first_names.setdefault(id(inode), path)
         described[path] = inode[0] if first_name == path else f"hard link to {first_name}"
-    return {path: text for path, text in described.items() if not (path in MOUNT_POINTS and text == EMPTY_FILE)}
+    return described
 
 
 def describe_config(document):

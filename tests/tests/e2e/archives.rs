@@ -247,11 +247,8 @@ fn answer_search(listener: &TcpListener) -> String {
     request
 }
 
-/// `$PATH` for builds: the lab's nodes have none.
-const WITH_BUILDAH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
-
 #[test]
-fn images_are_built_with_buildah() {
+fn images_are_built_without_another_program() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let context = lab.directory().join("context");
@@ -264,46 +261,36 @@ fn images_are_built_with_buildah() {
     let args = ["build", "--target", "base", "--build-arg", "WORD=a word", "--label", "k=v"];
     let rest = ["-t", "made", "-t", "made:2", "--iidfile", id.to_str().unwrap(), path];
     let args = [args.as_slice(), &rest].concat();
-    node.skep(&args).fails_saying(1, &["apt-get install buildah"]);
-
-    let with_buildah = |args: &[&str]| {
-        let mut command = node.command(args);
-        // This `DOCKER_CONFIG` directory holds no credentials yet.
-        let output = command.env("PATH", WITH_BUILDAH).env("DOCKER_CONFIG", &context).output().unwrap();
-        let errors = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{errors}");
-        String::from_utf8(output.stdout).unwrap()
+    let progress = |args: &[&str]| {
+        let finished = node.skep(args);
+        assert_eq!(finished.code, 0, "{finished}");
+        finished.stderr
     };
-    let build_log = with_buildah(&args);
-    assert!(
-        build_log.contains("STEP 1/")
-            && build_log.ends_with("Successfully tagged made:latest\nSuccessfully tagged made:2\n"),
-        "{build_log}"
-    );
+    let build_log = progress(&args);
+    assert!(build_log.contains("[base 2/3] COPY page /page") && build_log.contains(" DONE "), "{build_log}");
     assert_eq!(node.skep(&["run", "--rm", "made:2", "cat", "/page", "/word"]).ok(), "a page\na word");
     let inspected = node.skep(&["inspect", "--format", "{{.Id}} {{.Config.Labels.k}}", "made"]).ok();
     assert_eq!(inspected, format!("{} v", fs::read_to_string(&id).unwrap()));
     // Unchanged steps come from the cache, unless `--no-cache` is passed.
-    let plainly = || with_buildah(&["build", "--isolation=chroot", path]);
-    let (before, rebuilt) = (plainly(), plainly());
-    assert!(!before.contains("Using cache") && rebuilt.contains("Using cache"), "{before}{rebuilt}");
-    assert_eq!(before.lines().last(), rebuilt.lines().last());
+    let plainly = || (progress(&["build", "--iidfile", id.to_str().unwrap(), path]), fs::read_to_string(&id).unwrap());
+    let ((before, first_id), (rebuilt, second_id)) = (plainly(), plainly());
+    assert_eq!([&before, &rebuilt].map(|log| log.matches("CACHED").count()), [1, 3], "{before}{rebuilt}");
+    assert_eq!(first_id, second_id);
     let no_cache_args =
         ["build", "--isolation=chroot", "--no-cache", "--rm=false", "--force-rm", "--compress", "--cache-from"];
-    let uncached = with_buildah(&[no_cache_args.as_slice(), &["made:1", "-c", "512", "--squash", path]].concat());
-    assert!(!uncached.contains("Using cache"), "{uncached}");
+    let uncached = progress(&[no_cache_args.as_slice(), &["made:1", "-c", "512", "--squash", path]].concat());
+    assert!(!uncached.contains("CACHED"), "{uncached}");
     // The registry has no such image, so the local one is used.
     fs::write(context.join("Dockerfile"), "FROM docker.io/library/made:2\nCOPY page /other\n").unwrap();
-    let quiet_output = with_buildah(&["image", "build", "-q", "--isolation=chroot", path]);
+    let quiet_output = node.skep(&["image", "build", "-q", path]).ok();
     assert!(quiet_output.starts_with("sha256:") && quiet_output.lines().count() == 1, "{quiet_output}");
-    let remaining: Vec<_> =
-        fs::read_dir(node.root.join("builds")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(remaining, ["lock"]);
+    assert_eq!(node.skep(&["ps", "-aq"]).ok(), "");
     let cached = || node.skep(&["system", "df", "--format", "{{.Type}} {{.TotalCount}} {{.Size}}"]).ok();
-    assert!(cached().contains("Build Cache 1 "), "{}", cached());
-    assert!(!node.skep(&["builder", "prune", "-f"]).ok().ends_with(" 0B"));
+    assert!(!cached().contains("Build Cache 0 "), "{}", cached());
+    node.skep(&["image", "prune", "-af"]).ok();
+    assert!(!node.skep(&["builder", "prune", "-af"]).ok().ends_with(" 0B"));
     assert!(cached().contains("Build Cache 0 0B"), "{}", cached());
-    for flag in ["--output=out", "--sbom=true", "--provenance=mode=max", "--progress=rawjson"] {
+    for flag in ["--output=out", "--sbom=true", "--provenance=mode=max"] {
         let name = flag.split('=').next().unwrap();
         node.skep(&["build", flag, path]).fails_saying(1, &[name, " requires BuildKit: set BUILDKIT_HOST"]);
     }
@@ -319,7 +306,7 @@ fn build_pushes_image_and_cache_to_registry() {
     fs::write(context.join("Dockerfile"), "FROM busybox:1.28.3\nRUN echo made >/made\nRUN echo more >/more\n").unwrap();
     let build = |args: &[&str]| {
         let flags = ["build", "--isolation=chroot", "--provenance=false", context.to_str().unwrap()];
-        run(node.command(&[flags.as_slice(), args].concat()).env("PATH", WITH_BUILDAH)).unwrap()
+        node.skep(&[flags.as_slice(), args].concat())
     };
     let (image, cache) = (format!("{}:5000/team/made:1", lab.gateway()), format!("{}:5000/team/steps", lab.gateway()));
     let metadata = lab.directory().join("told.json");
@@ -332,14 +319,15 @@ fn build_pushes_image_and_cache_to_registry() {
     node.skep(&["rmi", &image]).ok();
     node.skep(&["pull", "-q", &format!("{}@{digest}", image.trim_end_matches(":1"))]).ok();
 
-    node.skep(&["builder", "prune", "-f"]).ok();
+    node.skep(&["image", "prune", "-af"]).ok();
+    node.skep(&["builder", "prune", "-af"]).ok();
     let rebuilt = build(&["--cache-from", &format!("type=registry,ref={cache}:latest")]);
-    assert!(rebuilt.to_string().contains("Cache pulled from remote"), "{rebuilt}");
+    assert_eq!(rebuilt.stderr.matches("CACHED").count(), 2, "{rebuilt}");
     rebuilt.ok();
 }
 
 #[test]
-fn next_build_kills_processes_left_by_killed_build() {
+fn killed_build_leaves_no_process_or_container() {
     let lab = Lab::new(1).unwrap();
     let node = lab.node(1);
     let build = |step: &str| {
@@ -347,7 +335,7 @@ fn next_build_kills_processes_left_by_killed_build() {
         fs::create_dir(&context).unwrap();
         fs::write(context.join("Dockerfile"), format!("FROM busybox:1.28.3\n{step}\n")).unwrap();
         let mut command = node.command(&["build"]);
-        command.arg(&context).env("PATH", WITH_BUILDAH);
+        command.arg(&context);
         command
     };
     let seconds = 10_000_000 + std::process::id();
@@ -359,8 +347,12 @@ fn next_build_kills_processes_left_by_killed_build() {
     let killed = start(&mut build(&format!("RUN exec sleep {seconds}"))).unwrap();
     wait_until(Duration::from_secs(60), "the step", || sleeps().then_some(()).ok_or_else(String::new));
     kill(Pid::from_raw(killed.pid().try_into().unwrap()), Signal::SIGKILL).unwrap();
+    wait_until(Duration::from_secs(60), "the step to end", || (!sleeps()).then_some(()).ok_or_else(String::new));
     run(&mut build("LABEL a=b")).unwrap().ok();
-    assert!(!sleeps());
+    wait_until(Duration::from_secs(60), "no container", || {
+        let containers = node.skep(&["ps", "-aq"]).ok();
+        containers.is_empty().then_some(()).ok_or(containers)
+    });
     // This fails if another leftover process holds the killed build's output open.
     killed.finish(Duration::from_secs(60)).unwrap();
 }

@@ -1,4 +1,4 @@
-//! Builds with buildah give the image that BuildKit gives. Each test pins a difference that the comparison in `extended` finds.
+//! `skep build` gives the image that BuildKit gives. The comparison with BuildKit itself is in `extended`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -9,8 +9,8 @@ use skep_tests::api::Api;
 use skep_tests::program::{run, start};
 use skep_tests::{Finished, Lab};
 
-/// `$PATH` for builds: the lab's nodes have none.
-const WITH_BUILDAH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+/// For `git` and `ssh-agent`. The lab's nodes have no `PATH`.
+const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A node and a build context. The image that it builds is called `made`.
 struct Project {
@@ -35,7 +35,6 @@ impl Project {
     /// Runs `skep build` in the context, with the file `input` of the context as its standard input.
     fn build_from(&self, input: &str, arguments: &[&str]) -> Finished {
         let mut command = self.lab.node(1).command(&[&["build", "-t", "made"], arguments].concat());
-        command.env("PATH", WITH_BUILDAH).env("TMPDIR", self.lab.directory());
         command.current_dir(&self.context).stdin(File::open(self.context.join(input)).unwrap());
         start(&mut command).unwrap().finish(Duration::from_secs(60)).unwrap()
     }
@@ -146,7 +145,6 @@ fn build_keeps_the_files_that_a_mount_covers() {
         "FROM busybox\nUSER 70\nRUN --mount=type=cache,target=/usr --mount=type=tmpfs,target=/var/home true\n";
     let project = Project::new(&[("Dockerfile", dockerfile)]);
     project.build(&[]).ok();
-    // The lab's data root is below /var, so buildah takes /var/home for /home.
     assert_eq!(project.sh("echo /usr/* /home/* /var/* /.skep*"), "/usr/bin /usr/sbin /home/someone /var/www /.skep*");
     assert_eq!(project.inspect("{{.Config.User}}"), "70");
 }
@@ -183,7 +181,7 @@ fn build_prefers_local_images_wherever_they_are_named() {
 }
 
 #[test]
-fn build_reads_dockers_files_before_buildahs_and_follows_wildcard_exceptions() {
+fn build_reads_dockers_files_before_podmans_and_follows_wildcard_exceptions() {
     let project = Project::new(&[
         ("Dockerfile", "FROM busybox\nCOPY src /src\n"),
         ("Containerfile", "FROM busybox\n"),
@@ -212,19 +210,15 @@ fn build_configures_ports_shell_and_working_directory_as_docker_does() {
 }
 
 #[test]
-fn build_refuses_what_buildah_would_misread_and_names_buildkit() {
+fn build_refuses_what_only_buildkit_does_and_names_it() {
     let project = Project::new(&[]);
-    for dockerfile in [
-        "# syntax=example.com/frontend\nFROM busybox\n",
-        "FROM busybox\nRUN echo \\\\\nUSER 1\n",
-        "# escape=`\nFROM busybox\nENV A=a\\b\n",
-        "FROM busybox\nRUN cat <<USER >/file\nENV a b\nUSER\n",
-    ] {
+    for dockerfile in ["# syntax=example.com/frontend\nFROM busybox\n", "FROM busybox\nRUN --security=insecure true\n"]
+    {
         project.write("Dockerfile", dockerfile);
         project.build(&[]).fails_saying(1, &["does not support", "set BUILDKIT_HOST"]);
     }
     for (dockerfile, reason) in [
-        ("FROM scratch AS a\nCOPY --from=b / /\nFROM a AS b\n", "Dockerfile line 2: circular dependency"),
+        ("FROM scratch AS a\nCOPY --from=b / /\nFROM a AS b\n", "circular dependency"),
         ("FROM scratch\nCOPY --from=7 / /\n", "invalid stage index 7"),
         ("ENV a=b\n", "must start with FROM"),
         ("FROM none\n", "pull of none"),
@@ -233,6 +227,105 @@ fn build_refuses_what_buildah_would_misread_and_names_buildkit() {
         project.build(&[]).fails_saying(1, &[reason]);
     }
     assert_eq!(project.skep(&["images", "-q", "made"]), "");
+}
+
+#[test]
+fn build_copies_to_the_path_that_a_changed_argument_names() {
+    let project = Project::new(&[("Dockerfile", "FROM busybox\nARG PHP\nCOPY a.ini /php/${PHP}/\n"), ("a.ini", "")]);
+    for version in ["8.2", "8.3"] {
+        project.build(&["--build-arg", &format!("PHP={version}")]).ok();
+        assert_eq!(project.sh("find /php -type f"), format!("/php/{version}/a.ini"));
+    }
+}
+
+#[test]
+fn build_secret_and_mount_points_leave_no_trace() {
+    let dockerfile = "FROM busybox\nUSER 1000\nRUN --mount=type=cache,target=/home/app/.cache/pip,uid=1000 \
+        --mount=type=secret,id=TOKEN,required,uid=1000 --mount=type=secret,id=TOKEN,env=VALUE \
+        echo $(wc -c </run/secrets/TOKEN) ${#VALUE} >/tmp/lengths\n";
+    let project = Project::new(&[("Dockerfile", dockerfile), ("token", "swordfish-4711")]);
+    project.build(&[]).fails_saying(1, &["TOKEN"]);
+    let mut build = project.lab.node(1).command(&["build", "-t", "made", "--secret", "id=TOKEN,source=token", "."]);
+    run(build.current_dir(&project.context).env("TOKEN", "other")).unwrap().ok();
+    assert_eq!(project.sh("cat /tmp/lengths; echo /home/app* /run/secrets*"), "14 14\n/home/app* /run/secrets*");
+    let mut grep = std::process::Command::new("grep");
+    let found = run(grep.args(["-rl", "-Dskip", "swordfish-4711"]).arg(&project.lab.node(1).root)).unwrap();
+    assert_eq!((found.code, found.stdout.as_str()), (1, ""), "{found}");
+}
+
+#[test]
+fn build_reads_current_dockerfile_syntax() {
+    let dockerfile = "# syntax=docker/dockerfile:1.7-labs\nFROM busybox\nARG V=1.2.3\nENV MINOR=${V%.*}\n\
+        RUN --network=none <<END\nmkdir /app\necho $MINOR >/app/minor\nEND\n\
+        COPY --link --chmod=u+x,go-r package.json .npmrc* yarn.lock* /app/\n\
+        COPY --parents --exclude=**/*.md src/./*/ /app/\nADD --chown=7:8 files.tar /app/\nHEALTHCHECK --start-interval=2s CMD true\n";
+    let files = ["package.json", ".npmrc", "src/a/a.js", "src/a/a.md"].map(|name| (name, ""));
+    let project = Project::new(&[&files[..], &[("Dockerfile", dockerfile), (".dockerignore", ".npmrc")]].concat());
+    fs::write(project.context.join("files.tar"), tar_builder::Builder::default().file("unpacked", "").end()).unwrap();
+    project.build(&[]).ok();
+    assert_eq!(project.sh("cd /app; echo $(find . -type f | sort)"), "./a/a.js ./minor ./package.json ./unpacked");
+    assert_eq!(project.sh("cd /app; cat minor; stat -c %a package.json; stat -c %u:%g unpacked"), "1.2\n700\n7:8");
+    assert_eq!(project.inspect("{{json .Config.Healthcheck.StartInterval}}"), "2000000000");
+}
+
+#[test]
+fn build_error_has_the_file_the_line_and_the_last_output() {
+    let project = Project::new(&[("Dockerfile", "FROM busybox\n\nRUN echo no $((6 * 7)) >&2; exit 3\n")]);
+    project.build(&["--quiet"]).fails_saying(1, &["Dockerfile:3", "no 42", "non-zero code: 3"]);
+    assert_eq!(project.skep(&["ps", "-aq"]) + &project.skep(&["images", "-q", "made"]), "");
+}
+
+#[test]
+fn build_runs_independent_stages_at_once() {
+    let waits_for = |own: &str, other: &str| {
+        format!(
+            "FROM busybox AS {own}\nRUN --mount=type=cache,target=/c touch /c/{own} /{own}; until [ -e /c/{other} ]; do sleep 0.1; done\n"
+        )
+    };
+    let dockerfile = waits_for("a", "b") + &waits_for("b", "a") + "FROM a\nCOPY --from=b /b /\n";
+    let project = Project::new(&[("Dockerfile", &dockerfile)]);
+    project.build(&[]).ok();
+    assert_eq!(project.sh("echo /?"), "/a /b");
+}
+
+#[test]
+fn build_cache_mount_is_counted_and_pruned() {
+    let dockerfile =
+        "FROM busybox\nARG N\nRUN --mount=type=cache,target=/c head -c 3000000 /dev/zero >/c/$N; ls /c >/seen\n";
+    let project = Project::new(&[("Dockerfile", dockerfile)]);
+    let seen = |number: u8| {
+        project.build(&["--build-arg", &format!("N={number}")]).ok();
+        project.sh("cat /seen")
+    };
+    assert_eq!([seen(1), seen(2)], ["1", "1\n2"]);
+    let usage = project.skep(&["system", "df", "--format", "{{.Type}} {{.Size}}"]);
+    assert!(usage.ends_with("MB") && !usage.contains("Build Cache 0"), "{usage}");
+    project.skep(&["builder", "prune", "-af"]);
+    assert_eq!(project.sh("cat /seen"), "1\n2");
+    assert_eq!(seen(3), "3");
+}
+
+#[test]
+fn builds_and_prunes_at_the_same_time_give_whole_images() {
+    let dockerfile =
+        "FROM busybox\nCOPY a /\nRUN cp /a /b\nARG N\nRUN --mount=type=cache,target=/c echo $N >/c/$N; cp /c/$N /n\n";
+    let project = Project::new(&[("Dockerfile", dockerfile), ("a", "a\n")]);
+    std::thread::scope(|scope| {
+        let project = &project;
+        let builds = [1, 2, 3].map(|number| {
+            scope.spawn(move || {
+                let tag = format!("made:{number}");
+                project.build(&["-t", &tag, "--build-arg", &format!("N={number}")]).ok();
+                assert_eq!(
+                    project.skep(&["run", "--rm", "--network=none", &tag, "cat", "/b", "/n"]),
+                    format!("a\n{number}")
+                );
+            })
+        });
+        while !builds.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+            project.skep(&["builder", "prune", "-af"]);
+        }
+    });
 }
 
 #[test]
@@ -271,25 +364,24 @@ mod extended {
 
     use super::*;
 
-    /// `SKEP_TEST_SEED` selects other seeds, separated by commas. `SKEP_TEST_FEATURES` builds each feature that it matches alone.
+    /// `SKEP_TEST_SEED=1-1000` builds a random Dockerfile for each seed instead. `SKEP_TEST_FEATURES` builds each feature that it matches
+    /// alone.
     #[test]
     fn generated_dockerfiles_give_the_same_images_as_with_buildkit() {
         let lab = Lab::new(1).unwrap();
         let node = lab.node(1);
-        let builders = client("builders").unwrap();
         let options = ["--bridge=none", "--iptables=false", "--userland-proxy=false"];
-        let daemon = Dockerd::start_program(&builders.join("usr/sbin/dockerd"), &lab, node, &options).unwrap();
+        let daemon =
+            Dockerd::start_program(&client("builders/usr/sbin/dockerd").unwrap(), &lab, node, &options).unwrap();
         let mut python = node.namespace.command();
         python.args(["/usr/bin/python3", "-B"]).arg(script("builds/compare.py"));
         python.arg("--work").arg(lab.directory().join("builds")).arg("--buildx").arg(newest("docker-buildx"));
         python.args(["--docker", &daemon.address(), "--registry", &lab.registry.address.to_string()]);
-        python.args(["--buildah", "/usr/bin/buildah", "--buildah"]).arg(client("buildah/bin/buildah").unwrap());
         for (variable, flag) in [("SKEP_TEST_SEED", "--seeds"), ("SKEP_TEST_FEATURES", "--only")] {
             python.args(std::env::var(variable).map(|value| format!("{flag}={value}")));
         }
         python.arg("--");
         let mut command = node.command_by(python, &[]);
-        command.env("PATH", WITH_BUILDAH).env("CONTAINERS_HELPER_BINARY_DIR", builders.join("usr/lib/podman"));
-        println!("{}", start(&mut command).unwrap().finish(Duration::from_secs(540)).unwrap().ok());
+        println!("{}", start(command.env("PATH", PATH)).unwrap().finish(Duration::from_secs(2 * 3600)).unwrap().ok());
     }
 }

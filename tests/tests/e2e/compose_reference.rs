@@ -74,6 +74,34 @@ mod extended {
         assert_eq!(different, OWN_FLAGS);
     }
 
+    #[test]
+    fn each_command_and_flag_of_docker_compose_is_implemented_or_refused_by_name() {
+        let docker_help = |command: &str, heading: &str| {
+            let mut help = std::process::Command::new(newest("docker-compose"));
+            help_entries(&program::run(help.args(command.split_whitespace()).arg("--help")).unwrap().ok(), heading)
+        };
+        let mut commands = docker_help("", "Commands:");
+        assert!(commands.len() > 25, "{commands:?}");
+        commands.extend(docker_help("", "Management Commands:"));
+        let own_commands = skep_help("", "Commands:");
+        let mut missing = Vec::new();
+        for command in commands.iter().map(String::as_str).chain([""]) {
+            let mut lines = vec![command.to_owned()];
+            if command.is_empty() || own_commands.iter().any(|own| own == command) {
+                let (own, theirs) = (skep_help(command, "Options:"), docker_help(command, "Options:"));
+                let is_own = |name: &&str| own.iter().any(|entry| entry.split(' ').any(|word| word == *name));
+                let names = theirs.iter().flat_map(|entry| entry.split(' ')).filter(|name| !is_own(name));
+                lines = names.map(|name| format!("{command} {name}")).collect();
+            }
+            missing.extend(lines.into_iter().filter(|line| {
+                let mut skep = std::process::Command::new(skep::binary().unwrap());
+                let finished = program::run(skep.arg("compose").args(line.split_whitespace()).arg("--help")).unwrap();
+                !finished.stderr.contains("Docker Compose")
+            }));
+        }
+        assert_eq!(missing, [""; 0]);
+    }
+
     /// Tries each flag of the commands that `selects`, on a project that is up.
     fn try_each_flag(selects: impl Fn(&str) -> bool) {
         let mut pair = Pair::new(&Project::for_all_flags());

@@ -68,7 +68,7 @@ fn docker_cli_prunes_only_unused_objects() {
             finish(command.env("DOCKER_BUILDKIT", "0").args(args).current_dir(&context)).ok()
         };
         legacy(&["build", "--isolation", "chroot", "-t", "built", "."]);
-        assert!(legacy(&["builder", "prune", "-f"]).contains("buildah"));
+        assert!(legacy(&["builder", "prune", "-f"]).contains("Deleted build cache objects"));
         docker(&["rmi", "built"]).ok();
     }
 }

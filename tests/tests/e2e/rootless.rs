@@ -128,6 +128,25 @@ impl Drop for User {
 }
 
 #[test]
+fn rootless_build_keeps_owners_and_deletions() {
+    let lab = Lab::new(1).unwrap();
+    let me = User::on(&lab, 9);
+    let context = me.directory.join("context");
+    fs::create_dir(&context).unwrap();
+    fs::write(context.join("Dockerfile"), crate::userns::DOCKERFILE).unwrap();
+    for is_cached in [false, true] {
+        let build = me.skep(&["build", "-t", "made", context.to_str().unwrap()]);
+        assert!(build.code == 0 && build.stderr.contains("CACHED") == is_cached, "{build}");
+        assert_eq!(
+            me.skep(&["run", "--rm", "made", "sh", "-c", "stat -c '%n %u:%g' /out/* /usr/*"]).ok(),
+            crate::userns::BUILT
+        );
+    }
+    me.skep(&["builder", "prune", "-af"]).ok();
+    me.leave();
+}
+
+#[test]
 fn rootless_containers_run_with_networking_and_leave_no_processes() {
     let lab = Lab::new(1).unwrap();
     let me = User::on(&lab, 1);

@@ -1,7 +1,9 @@
 //! Typical Compose files run by skep itself, on one host and on a swarm.
 
 mod config;
+mod directories;
 mod lifecycle;
+mod scripts;
 mod up;
 
 use std::fs;
@@ -16,7 +18,7 @@ use skep_tests::images::{Format, Image, tutorial};
 use skep_tests::pty::Terminal;
 use skep_tests::{Finished, Lab, Node, program, swarm, wait_until};
 
-/// Where `buildah` is.
+/// The lab's nodes have no `PATH`.
 const PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A project of `tests/clients` on a node, copied to where containers may write.

@@ -13,6 +13,13 @@ const REMAPPED: &str = "cp -a /etc \"$0\" && mkdir -p \"$0/docker\" && \
     echo '{\"userns-remap\": \"default\", \"log-opts\": {\"a\": \"b\"}}' >\"$0/docker/daemon.json\" && \
     mount --bind \"$0\" /etc && exec \"$@\"";
 
+/// Uses each way in which a build step gets and leaves files.
+pub(crate) const DOCKERFILE: &str = "FROM busybox AS base\nCOPY --chown=7:8 Dockerfile /in/copied\n\
+    RUN --mount=type=cache,target=/c --mount=source=Dockerfile,target=/m cp /m /c/m && cp /c/m /in/made && chown 9:10 /in/made\n\
+    FROM busybox\nCOPY --from=base /in /out\nRUN rm -r /usr && mkdir -p /usr/new\n";
+/// The files that it gives, with their owners.
+pub(crate) const BUILT: &str = "/out/copied 7:8\n/out/made 9:10\n/usr/new 0:0";
+
 /// The host UID of a container's root user.
 fn root_of(node: &Node, container: &str) -> u32 {
     let pid = node.skep(&["inspect", "-f", "{{.State.Pid}}", container]).ok();
@@ -133,6 +140,12 @@ fn userns_remap_in_daemon_json_sets_default_user_namespace() {
     let info = skep(&["info"]);
     assert!(info.stderr.contains("skep ignores log-opts"), "{info}");
     assert!(info.ok().contains("  userns\n"));
+
+    let context = lab.directory().join("context");
+    fs::create_dir(&context).unwrap();
+    fs::write(context.join("Dockerfile"), DOCKERFILE).unwrap();
+    skep(&["build", "--tag", "made", context.to_str().unwrap()]).ok();
+    assert_eq!(one.skep(&["run", "--rm", "made", "sh", "-c", "stat -c '%n %u:%g' /out/* /usr/*"]).ok(), BUILT);
     assert!(!one.skep(&["info"]).ok().contains("  userns\n"));
 }
 

@@ -249,11 +249,11 @@ pub(super) async fn prune_build_cache(
 ) -> Result<Json<Value>> {
     let is_limit_set = |limit: &str| query_pairs.of(limit).iter().any(|bytes| !matches!(bytes.as_str(), "" | "0"));
     if let Some(limit) = BUILD_LIMITS.into_iter().find(|limit| is_limit_set(limit)) {
-        let message = format!("{limit} is not supported: the build cache can only be pruned as a whole");
+        let message = format!("{limit} is not supported: prune the build cache by the filter `until`");
         return Err(Error::new(ErrorKind::NotSupported, message).into());
     }
-    let reclaimed_bytes = run_for_request(move || node.engine.prune_builds(&filters)).await?;
-    let deleted_caches = (reclaimed_bytes > 0).then_some(["buildah"]);
+    let (ids, reclaimed_bytes) = run_for_request(move || node.engine.prune_builds(&filters)).await?;
+    let deleted_caches = Some(ids).filter(|ids| !ids.is_empty());
     Ok(Json(json!({ "CachesDeleted": deleted_caches, "SpaceReclaimed": reclaimed_bytes })))
 }
 

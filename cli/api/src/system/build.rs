@@ -1,8 +1,6 @@
-//! `POST /build`: builds an image with buildah from an uploaded context archive, and streams the output line by line.
+//! `POST /build`: builds an image from an uploaded context archive, and streams the output.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Read};
-use std::process::Stdio;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -16,13 +14,12 @@ use futures::{StreamExt, future, stream};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use skep_common::blocking::spawn_blocking;
 use skep_engine::docker::json::Lenient;
 use skep_engine::docker::progress::Line;
 use skep_engine::error::chain_of;
-use skep_engine::images::{BuildImage, BuildStreams};
-use skep_engine::{Engine, Error, ErrorKind};
-use skep_image::{ImageId, Reference};
+use skep_engine::images::{BuildAccess, BuildImage, BuildProgress, CancellationToken};
+use skep_engine::{Error, ErrorKind};
+use skep_image::{ImageId, PullOptions, Reference};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,16 +27,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Flag, QueryPairs};
-use crate::transfer::{self, STALL_TIMEOUT};
+use crate::transfer::{self, STALL_TIMEOUT, run_for_request};
 
 /// The error for a BuildKit request to `/build`. Clients before Docker 23 reach BuildKit through this route instead of `/grpc`.
-const NO_BUILDKIT: &str = "skep has no BuildKit for this client, and builds with buildah: set DOCKER_BUILDKIT=0, or build with \
+const NO_BUILDKIT: &str = "skep has no BuildKit for this client: set DOCKER_BUILDKIT=0, or build with \
                            docker buildx";
 /// Prefixes of a remote context URL. Anything else would name a file on this host.
 const REMOTE_CONTEXT_PREFIXES: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
 /// Number of output lines queued for the client. The build blocks when the queue is full.
 const OUTPUT_QUEUE_LEN: usize = 64;
-const LINE_BYTES_MAX: u64 = 16 << 10;
 
 pub(super) async fn handle_build_request(
     State(node): State<Node>,
@@ -50,23 +46,27 @@ pub(super) async fn handle_build_request(
     let mut request = parse_build_request(&params)?;
     let header = headers.get("x-registry-config").map(HeaderValue::as_bytes).unwrap_or_default();
     request.logins = Some(registry_config_to_auth_file(header));
-    request.runtime = Some(node.program.path.clone());
-    let (output_reader, output_writer) = io::pipe().map_err(Error::Pipe)?;
-    let (cancel_pipe, client_guard) = io::pipe().map_err(Error::Pipe)?;
+    let environment = node.environment.clone();
+    let registries = run_for_request(move || PullOptions::for_environment(&environment).map_err(Error::from)).await?;
     let (sender, progress_lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
     let (result_sender, build_request) = (sender.clone(), request.clone());
     let build_future = async move {
-        // This pipe end is closed when the build future is dropped, that is, when the client disconnects.
-        let _client_guard = client_guard;
-        let build_result = transfer::read_body_blocking(body, move |archive| {
-            // Spawn the output forwarder only now, so that a request waiting for an archive transfer permit holds no thread.
-            let output_forwarder = spawn_blocking(move || forward_build_output(output_reader, &sender));
-            let build_result = run_buildah_build(&node.engine, &request, archive, (output_writer, cancel_pipe));
-            // All build output is sent before the result.
-            match (build_result, Handle::current().block_on(output_forwarder)) {
-                (Err(error), Ok(Some(step_error))) => Err(Error::new(error.kind(), step_error)),
-                (build_result, _) => build_result,
-            }
+        let (cancellation, async_runtime) = (CancellationToken::new(), Handle::current());
+        // This future is dropped when the client disconnects.
+        let _cancels_on_drop = cancellation.clone().drop_guard();
+        let build_result = transfer::read_body_blocking(body, move |input| {
+            let (handle, token) = (async_runtime.clone(), cancellation.clone());
+            let progress = &|update| {
+                let send = |line| transfer::send_blocking(&handle, &sender, Ok(Line::stream(line)), STALL_TIMEOUT);
+                if !request.quiet && format_progress(update).into_iter().try_for_each(send).is_err() {
+                    token.cancel();
+                }
+            };
+            let (secrets, agents) = Default::default();
+            node.engine.build_image(
+                &request,
+                BuildAccess { input, secrets, agents, registries, progress, cancellation, async_runtime },
+            )
         });
         let final_lines: Vec<Result<Line>> = match build_result.await {
             Ok(id) => format_build_success_lines(&build_request, &id).into_iter().map(Ok).collect(),
@@ -84,42 +84,18 @@ pub(super) async fn handle_build_request(
     Ok(transfer::stream_progress_response(transfer::propagate_first_stream_error(progress_lines).await?))
 }
 
-/// Runs the build, writing its output to `output_pipe`. EOF on `cancel_pipe` cancels the build.
-fn run_buildah_build(
-    engine: &Engine,
-    request: &BuildImage,
-    archive: &mut dyn Read,
-    (output_pipe, cancel_pipe): (PipeWriter, PipeReader),
-) -> Result<ImageId, Error> {
-    let stderr = Stdio::from(output_pipe.try_clone().map_err(Error::Pipe)?);
-    let output = if request.quiet { Stdio::null() } else { Stdio::from(output_pipe) };
-    let streams = BuildStreams { input: Stdio::null(), output, errors: stderr, wanted: Some(cancel_pipe.into()) };
-    match request.context.is_empty() {
-        true => engine.build_archive(request, archive, streams),
-        false => engine.build_image(request, streams),
-    }
-}
-
-/// Streams buildah's output until it ends or the client disconnects. Returns the error of a `RUN` step that failed.
-fn forward_build_output(output: impl Read, sender: &mpsc::Sender<Result<Line>>) -> Option<String> {
-    let mut output = BufReader::new(output);
-    let (mut line, mut failure) = (Vec::new(), None);
-    while output.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-        let text = String::from_utf8_lossy(&line);
-        failure = parse_failed_step_error(&text).or(failure);
-        if transfer::send_blocking(&Handle::current(), sender, Ok(Line::stream(text)), STALL_TIMEOUT).is_err() {
-            break;
+/// Formats progress as Docker's classic builder does.
+fn format_progress(update: BuildProgress) -> Vec<String> {
+    let steps = update.steps.iter().filter_map(|step| {
+        let (position, instruction) = step.name.strip_prefix('[')?.split_once("] ")?;
+        let number = position.rsplit(' ').next().filter(|number| number.contains('/'))?;
+        match step.completed {
+            None => Some(format!("Step {number} : {instruction}\n")),
+            Some(_) => step.is_cached.then(|| " ---> Using cache\n".to_owned()),
         }
-        line.clear();
-    }
-    failure
-}
-
-/// Converts buildah's `building at STEP "RUN COMMAND": …: exit status CODE` to Docker's error message, which clients match on.
-fn parse_failed_step_error(line: &str) -> Option<String> {
-    let (command, reason) = line.split_once("building at STEP \"RUN ")?.1.rsplit_once("\": ")?;
-    let code: u8 = reason.trim_end().rsplit_once("exit status ")?.1.parse().ok()?;
-    Some(format!("The command '/bin/sh -c {command}' returned a non-zero code: {code}"))
+    });
+    let output = update.output.iter().map(|output| String::from_utf8_lossy(&output.text).into_owned());
+    steps.chain(output).chain(update.place).collect()
 }
 
 /// The final output lines of a successful build, from which clients parse the image ID.
@@ -154,7 +130,7 @@ fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
         [("outputs", "save the image afterwards"), ("cgroupparent", "limit the build by its other parameters")]
     {
         if !matches!(get_param(name).as_str(), "" | "null" | "[]") {
-            let message = format!("{name} is not supported by builds with buildah: {workaround}");
+            let message = format!("{name} is not supported by skep's builder: {workaround}");
             return Err(Error::new(ErrorKind::NotSupported, message).into());
         }
     }
@@ -175,7 +151,6 @@ fn parse_build_request(params: &QueryPairs) -> Result<BuildImage> {
         squash: is_flag_set("squash"),
         quiet: is_flag_set("q"),
         logins: None,
-        runtime: None,
     })
 }
 
@@ -264,6 +239,7 @@ fn registry_config_to_auth_file(header: &[u8]) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use axum::extract::{FromRequestParts, Request};
+    use skep_engine::images::BuildStep;
 
     use super::*;
 
@@ -311,20 +287,12 @@ mod tests {
         assert_eq!(registry_config_to_auth_file(b"?"), r#"{"auths":{}}"#);
     }
 
-    #[tokio::test]
-    async fn build_output_is_streamed_line_by_line() {
-        let (sender, mut lines) = mpsc::channel(OUTPUT_QUEUE_LEN);
-        spawn_blocking(move || forward_build_output(&b"STEP 1\nSTEP"[..], &sender)).await.unwrap();
-        assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP 1\n"));
-        assert_eq!(lines.recv().await.unwrap().unwrap(), Line::stream("STEP"));
-        assert!(lines.recv().await.is_none());
-    }
-
     #[test]
-    fn failed_run_step_is_reported_with_docker_error_message() {
-        let failed =
-            parse_failed_step_error("Error: building at STEP \"RUN exit 3\": while running runtime: exit status 3\n");
-        assert_eq!(failed.as_deref(), Some("The command '/bin/sh -c exit 3' returned a non-zero code: 3"));
-        assert_eq!(parse_failed_step_error("Error: building at STEP \"COPY a b\": no such file\n"), None);
+    fn build_progress_has_the_lines_of_the_classic_builder() {
+        let started = BuildStep { name: "[base 2/3] RUN a[0] b".to_owned(), ..BuildStep::default() };
+        let ended = BuildStep { completed: Some(Default::default()), is_cached: true, ..started.clone() };
+        let internal = BuildStep { name: "[internal] load a/b".to_owned(), ..BuildStep::default() };
+        let update = BuildProgress { steps: vec![internal, started, ended], ..BuildProgress::default() };
+        assert_eq!(format_progress(update), ["Step 2/3 : RUN a[0] b\n", " ---> Using cache\n"]);
     }
 }

@@ -7,6 +7,7 @@ use std::{env, fs, io};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
+use super::BuiltIds;
 use super::plan::PlannedBuild;
 use super::program::Program;
 
@@ -52,12 +53,12 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Chooses the builder: skep if buildah or BuildKit is available to it, otherwise Docker.
-    pub(super) fn for_builds(skep_command: Option<&'a [OsString]>) -> Result<Self> {
+    /// Chooses the builder. Over SSH, this machine is the user's own, where Docker has the base images and the build cache.
+    pub(super) fn for_builds(skep_command: Option<&'a [OsString]>, is_server: bool) -> Result<Self> {
         let builders = Self::candidates(skep_command)?;
-        let skep_can_build = is_installed("buildah") || env::var_os("BUILDKIT_HOST").is_some_and(|it| !it.is_empty());
-        let builder = if skep_can_build { builders.first() } else { builders.last() };
-        builder.copied().context("there is no builder: install buildah or Docker")
+        let prefers_skep = is_server || env::var_os("BUILDKIT_HOST").is_some_and(|it| !it.is_empty());
+        let builder = if prefers_skep { builders.first() } else { builders.last() };
+        builder.copied().context("there is no builder: install Docker")
     }
 
     /// Finds an image in skep's store, or else in Docker's.
@@ -102,11 +103,23 @@ impl<'a> Builder<'a> {
     }
 
     /// Builds an image. Progress goes to standard error.
-    pub(super) fn build(self, build: &PlannedBuild<'_>, quiet: bool) -> Result<LocalImage> {
+    pub(super) fn build(self, build: &PlannedBuild<'_>, built: &BuiltIds, quiet: bool) -> Result<LocalImage> {
+        let flags = match (self, built.pin_contexts(&build.flags)) {
+            (Self::Skep(..), pinned) => pinned,
+            // Docker takes no image ID for a context. It finds the image by its name, unless it is told to pull.
+            (Self::Docker, pinned) => {
+                let would_pull = pinned != build.flags && pinned.iter().any(|flag| flag == "--pull=true");
+                ensure!(
+                    !would_pull,
+                    "docker would pull the image of a `service:` context: remove `pull` from this build"
+                );
+                build.flags.clone()
+            }
+        };
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
         let [id_file, dockerfile] = ["id", "Dockerfile"].map(|name| directory.path().join(name));
         let mut command = self.command(&["build"]);
-        command.args(build.names.keys().map(|name| format!("--tag={name}"))).args(&build.flags);
+        command.args(build.names.keys().map(|name| format!("--tag={name}"))).args(flags).envs(&build.variables);
         command.args(self.uses_buildx().then_some("--load")).args(quiet.then_some("--quiet"));
         if let Some(text) = build.inline_dockerfile {
             fs::write(&dockerfile, text).with_context(|| format!("cannot write {}", dockerfile.display()))?;

@@ -1,9 +1,93 @@
 //! Converts a Compose `build` section to the flags that `skep build` and `docker build` share.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
-use skep_compose::{Project, model};
+use skep_compose::model::{self, Service};
+use skep_compose::{Project, Source};
+
+/// In `additional_contexts`, this prefix names the image of another service.
+const SERVICE_PREFIX: &str = "service:";
+const IMAGE_PREFIX: &str = "docker-image://";
+
+/// A service to build: its key, its definition and its `build` section.
+pub type Buildable<'a> = (&'a str, &'a Service, &'a model::Build);
+
+/// A service, even if its profile is not enabled.
+#[must_use]
+pub fn find_service<'a>(project: &'a Project, key: &str) -> Option<&'a Service> {
+    project.services.get(key).or_else(|| project.inactive.get(key))
+}
+
+/// The name of a service's image.
+#[must_use]
+pub fn image_name(project_name: &str, key: &str, service: &Service) -> String {
+    service.image.clone().unwrap_or_else(|| format!("{project_name}-{key}"))
+}
+
+/// Those of these services that have a `build` section, each after the services that its `service:` contexts name.
+///
+/// # Errors
+/// Such a context names a service that is not built, or they form a cycle.
+pub fn build_order<'a>(project: &'a Project, keys: &[&'a str]) -> Result<Vec<Buildable<'a>>> {
+    let mut order = Vec::new();
+    keys.iter().try_for_each(|key| add_after_contexts(project, key, &[], &mut order))?;
+    Ok(order)
+}
+
+fn add_after_contexts<'a>(
+    project: &'a Project,
+    key: &'a str,
+    users: &[&str],
+    order: &mut Vec<Buildable<'a>>,
+) -> Result<()> {
+    let buildable = find_service(project, key).and_then(|service| Some((key, service, service.build.as_ref()?)));
+    let reason = match buildable {
+        _ if order.iter().any(|(other, ..)| *other == key) => return Ok(()),
+        Some(_) if users.contains(&key) => "is part of a cycle",
+        Some(buildable @ (_, _, build)) => {
+            let mut needed = build.additional_contexts.values().filter_map(|it| it.strip_prefix(SERVICE_PREFIX));
+            needed.try_for_each(|other| add_after_contexts(project, other, &[users, &[key]].concat(), order))?;
+            order.push(buildable);
+            return Ok(());
+        }
+        None => "names no service with a build section",
+    };
+    let Some(user) = users.last() else { return Ok(()) };
+    Err(anyhow!(
+        project.key_error(&["services", user, "build", "additional_contexts"], format!("service:{key} {reason}"))
+    ))
+}
+
+/// The IDs of the images that have just been built, by name.
+#[derive(Debug, Default)]
+pub struct BuiltIds(pub BTreeMap<String, String>);
+
+impl BuiltIds {
+    /// Replaces these images' names in `--build-context` with their IDs, so that no builder looks for them in a registry.
+    #[must_use]
+    pub fn pin_contexts(&self, flags: &[String]) -> Vec<String> {
+        let pin = |flag: &String| {
+            let (start, name) = flag.split_once(IMAGE_PREFIX).filter(|_| flag.starts_with("--build-context="))?;
+            Some(format!("{start}{IMAGE_PREFIX}{}", self.0.get(name)?))
+        };
+        flags.iter().map(|flag| pin(flag).unwrap_or_else(|| flag.clone())).collect()
+    }
+}
+
+/// The variables that a build's secrets name. They may come from `.env`, so the builder's own environment need not have them.
+#[must_use]
+pub fn secret_variables(project: &Project, build: &model::Build) -> BTreeMap<String, String> {
+    let variable = |secret: &model::FileMount| {
+        let definition = project.secrets.get(&secret.source)?;
+        match project.secret_or_config_source("secrets", &secret.source, definition).ok()? {
+            Source::Text(value) => Some((definition.environment.clone()?, value)),
+            Source::External | Source::File(_) => None,
+        }
+    };
+    build.secrets.iter().filter_map(variable).collect()
+}
 
 /// The build context; defaults to the project directory.
 #[must_use]
@@ -43,11 +127,10 @@ fn secret_flag_value(project: &Project, service_key: &str, secret: &model::FileM
         |reason: String| anyhow!(project.key_error(&["services", service_key, "build", "secrets"], reason));
     match project.secrets.get(&secret.source) {
         Some(model::Blob { file: Some(file), .. }) => Ok(format!("id={id},src={file}")),
-        // Variables from `.env` are not in this process's environment.
-        Some(model::Blob { environment: Some(name), .. }) if std::env::var_os(name).is_none() => {
-            Err(secret_error(format!("environment variable {name:?} is not set: export it")))
+        Some(definition @ model::Blob { environment: Some(name), .. }) => {
+            project.secret_or_config_source("secrets", &secret.source, definition)?;
+            Ok(format!("id={id},env={name}"))
         }
-        Some(model::Blob { environment: Some(name), .. }) => Ok(format!("id={id},env={name}")),
         _ => Err(secret_error(format!(
             "secret {:?} must come from a local file or an environment variable",
             secret.source
@@ -55,12 +138,14 @@ fn secret_flag_value(project: &Project, service_key: &str, secret: &model::FileM
     }
 }
 
-/// Converts a `build` section to flags, except for the image's name, the context and an inline Dockerfile.
+/// Converts a `build` section to flags, except for the image's name, the context and an inline Dockerfile. Images are named after
+/// `project_name`.
 ///
 /// # Errors
 /// A key of the `build` section has no equivalent flag.
 pub fn build_flags(
     project: &Project,
+    project_name: &str,
     service_key: &str,
     build: &model::Build,
     platform: Option<&String>,
@@ -81,7 +166,14 @@ pub fn build_flags(
         "build-arg",
         build.args.iter().filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?))).collect(),
     );
-    push_flag("build-context", format_pairs(&build.additional_contexts));
+    let format_context = |(name, location): (&String, &String)| match location
+        .strip_prefix(SERVICE_PREFIX)
+        .and_then(|key| Some((key, find_service(project, key)?)))
+    {
+        Some((key, service)) => format!("{name}={IMAGE_PREFIX}{}", image_name(project_name, key, service)),
+        None => format!("{name}={location}"),
+    };
+    push_flag("build-context", build.additional_contexts.iter().map(format_context).collect());
     push_flag("label", format_pairs(&build.labels));
     push_flag("add-host", build.extra_hosts.iter().map(|host| host.replacen('=', ":", 1)).collect());
     push_flag("cache-from", build.cache_from.clone());

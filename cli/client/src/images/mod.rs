@@ -20,7 +20,9 @@ use skep_compose::Project;
 
 pub use self::archive::DOCUMENT_BYTES_MAX;
 use self::builder::{Builder, LocalImage};
-pub use self::flags::{build_context_path, build_flags};
+pub use self::flags::{
+    Buildable, BuiltIds, build_context_path, build_flags, build_order, find_service, image_name, secret_variables,
+};
 use self::plan::PlannedBuild;
 pub use self::plan::{normalize_platform, require_node_platform};
 pub(crate) use self::program::stop_programs;
@@ -30,8 +32,10 @@ use crate::message;
 /// The images to send.
 #[derive(Debug, Clone, Copy)]
 pub enum Source<'a> {
-    /// Build the images of the services that have a `build` section.
+    /// Build the images of the services that have a `build` section, on the user's own machine.
     Project(&'a Project),
+    /// The same, on the manager.
+    ProjectOnManager(&'a Project),
     /// An existing image with this name.
     Image(&'a str),
 }
@@ -43,7 +47,8 @@ pub enum Source<'a> {
 pub fn serve(mut stream: impl Read + Write, image_source: Source<'_>, skep_command: Option<&[OsString]>) -> Result<()> {
     let request: Request = message::receive(&mut stream)?;
     let send_result = match image_source {
-        Source::Project(project) => send_project_images(&mut stream, project, &request, skep_command),
+        Source::Project(project) => send_project_images(&mut stream, project, &request, skep_command, false),
+        Source::ProjectOnManager(project) => send_project_images(&mut stream, project, &request, skep_command, true),
         Source::Image(name) => send_named_image(&mut stream, name, skep_command),
     };
     let final_message =
@@ -57,16 +62,22 @@ fn send_project_images(
     project: &Project,
     request: &Request,
     skep_command: Option<&[OsString]>,
+    is_server: bool,
 ) -> Result<()> {
     let builds = plan::plan_builds(project, &request.platforms)?;
-    let builder = Builder::for_builds(skep_command)?;
-    let images = builds.iter().map(|build| build_image(builder, build, request.quiet)).collect::<Result<Vec<_>>>()?;
+    let builder = Builder::for_builds(skep_command, is_server)?;
+    let (mut images, mut built) = (Vec::new(), BuiltIds::default());
+    for build in &builds {
+        let image = build_image(builder, build, &built, request.quiet)?;
+        built.0.extend(build.names.keys().map(|name| (name.clone(), image.id.clone())));
+        images.push(image);
+    }
     builds.into_iter().zip(images).try_for_each(|(build, image)| send_image(stream, builder, &image, build.names))
 }
 
-fn build_image(builder: Builder<'_>, build: &PlannedBuild<'_>, quiet: bool) -> Result<LocalImage> {
+fn build_image(builder: Builder<'_>, build: &PlannedBuild<'_>, built: &BuiltIds, quiet: bool) -> Result<LocalImage> {
     let (name, platform) = (build.names.keys().next().map_or("", String::as_str), &build.platform);
-    let image = builder.build(build, quiet).with_context(|| format!("cannot build {name} for {platform}"))?;
+    let image = builder.build(build, built, quiet).with_context(|| format!("cannot build {name} for {platform}"))?;
     ensure!(
         normalize_platform(&image.platform) == normalize_platform(platform),
         "{name} was built for {} instead of {platform}: check the platform of its base image",

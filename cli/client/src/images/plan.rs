@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, ensure};
 use skep_compose::Project;
 use skep_compose::model::{Build, Service};
 
-use super::flags::{build_context_path, build_flags};
+use super::flags::{build_context_path, build_flags, build_order, image_name, secret_variables};
 
 /// One planned invocation of the image builder.
 #[derive(Debug)]
@@ -17,6 +17,8 @@ pub(super) struct PlannedBuild<'a> {
     pub(super) flags: Vec<String>,
     pub(super) context: String,
     pub(super) inline_dockerfile: Option<&'a str>,
+    /// The environment variables that its secrets name.
+    pub(super) variables: BTreeMap<String, String>,
 }
 
 /// A platform as `os/architecture` in Go's names. The variant is dropped, because nodes report none.
@@ -50,16 +52,15 @@ pub(super) fn plan_builds<'a>(
     node_platforms: &BTreeSet<String>,
 ) -> Result<Vec<PlannedBuild<'a>>> {
     let mut builds: Vec<PlannedBuild<'a>> = Vec::new();
-    for key in project.services_in_dependency_order() {
-        let Some(service @ Service { build: Some(build), .. }) = project.services.get(key) else { continue };
+    for (key, service, build) in build_order(project, &project.services_in_dependency_order())? {
         let build_error = |reason: String| anyhow!(project.key_error(&["services", key, "build"], reason));
-        let name = service.image.clone().unwrap_or_else(|| format!("{}-{key}", project.usual_name));
+        let name = image_name(&project.usual_name, key, service);
         if name.contains('@') {
             return Err(build_error(format!("a build cannot produce {name}: remove the digest from the image's name")));
         }
         let platform =
             choose_platform(service, build, node_platforms).map_err(|error| build_error(error.to_string()))?;
-        let flags = build_flags(project, key, build, Some(platform))?;
+        let flags = build_flags(project, &project.usual_name, key, build, Some(platform))?;
         let (context, inline_dockerfile) = (build_context_path(project, build), build.dockerfile_inline.as_deref());
         let is_same_build = |planned: &PlannedBuild<'_>| {
             planned.flags == flags && planned.context == context && planned.inline_dockerfile == inline_dockerfile
@@ -82,6 +83,7 @@ pub(super) fn plan_builds<'a>(
                     flags,
                     context,
                     inline_dockerfile,
+                    variables: secret_variables(project, build),
                 });
             }
         }

@@ -1,4 +1,4 @@
-//! Waits for the conditions of `depends_on` and of `up --wait`, judged by the containers' current state.
+//! Waits for the conditions of `depends_on` and of `up`, judged by the containers' current state.
 
 use std::time::Duration;
 
@@ -15,12 +15,15 @@ use crate::error::{Error, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a container has to stay up for `up --wait`. A program with a bad configuration usually ends sooner.
+/// How long a container has to stay up for `up`. A program with a bad configuration usually ends sooner.
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// How long `up --wait` lets a restart policy try to bring up a container without a health check. Such a program may just be waiting for
 /// its database.
 const RESTART_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The same for `up --detach`, if a dependency has only just started. A database may need this long to create its files.
+const DEPENDENCY_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A condition that one container has to meet. [`Condition::Started`] means that it stays up, and is healthy if it has a health check.
 pub(super) struct Requirement<'a> {
@@ -31,11 +34,19 @@ pub(super) struct Requirement<'a> {
     /// The `StartedAt` of the container's current run, and how far into the wait that run was first seen.
     run: Option<(String, Duration)>,
     was_met: bool,
+    /// If set, the container only has to stay up or to exit with 0, and its restart policy may try for this long.
+    survival_timeout: Option<Duration>,
 }
 
 impl<'a> Requirement<'a> {
     pub(super) fn new(member: &'a Member, condition: Condition) -> Self {
-        Self { member, condition, optional_for: None, run: None, was_met: false }
+        Self { member, condition, optional_for: None, run: None, was_met: false, survival_timeout: None }
+    }
+
+    /// The container must not fail at once. Its health does not matter.
+    pub(super) fn survival(member: &'a Member, has_new_dependency: bool) -> Self {
+        let survival_timeout = Some(if has_new_dependency { DEPENDENCY_PATIENCE } else { RESTART_PATIENCE });
+        Self { survival_timeout, ..Self::new(member, Condition::Started) }
     }
 
     /// Whether the container meets the condition in this state, `elapsed` into the wait. The error says why it never will.
@@ -43,6 +54,16 @@ impl<'a> Requirement<'a> {
         self.run.take_if(|(started_at, _)| *started_at != state.started_at);
         let (_, first_seen) = self.run.get_or_insert_with(|| (state.started_at.clone(), elapsed));
         let has_settled = elapsed.saturating_sub(*first_seen) >= SETTLING_TIME;
+        if let Some(timeout) = self.survival_timeout {
+            self.was_met |= match state.status.as_str() {
+                _ if self.was_met => true,
+                "running" | "paused" => has_settled,
+                _ if state.exit_code == 0 => true,
+                "restarting" if elapsed < timeout => false,
+                _ => return Err(format!("exited ({})", state.exit_code)),
+            };
+            return Ok(self.was_met);
+        }
         let health = state.health.as_ref().map(|health| health.status.as_str()).filter(|status| *status != "none");
         let has_succeeded = state.status == "exited" && state.exit_code == 0;
         let is_met = match (self.condition, state.status.as_str(), health) {

@@ -6,6 +6,7 @@
 mod adopted;
 mod anonymous_volumes;
 mod conditions;
+mod directory;
 pub(crate) mod drift;
 mod extensions;
 mod fingerprint;
@@ -33,7 +34,7 @@ pub use self::anonymous_volumes::AnonymousVolumes;
 pub use self::fingerprint::service_config_hash;
 pub use self::labels::project_from_containers;
 pub(crate) use self::request::ContainerInstance;
-pub use self::start::Start;
+pub use self::start::{Start, Wait};
 pub use self::stop::Down;
 pub use self::up::{Recreate, Up};
 use crate::blocking::run_blocking;

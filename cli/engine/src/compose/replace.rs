@@ -187,6 +187,7 @@ impl<'a> Replacement<'a> {
         let files = collect_inline_secret_files(self.project, key)?;
         let fingerprint = self.engine.container_fingerprint(self.project, key, &request, &files).await?;
         request.body.config.labels.get_or_insert_default().extend(fingerprint.labels());
+        request::create_missing_bind_sources(self.project, key, &mut request);
         Ok(Definition { request, files, fingerprint })
     }
 
@@ -197,6 +198,7 @@ impl<'a> Replacement<'a> {
             _ if has_temporary_name(member) && definition.request.name.as_deref() != Some(member.name()) => true,
             Recreate::Never => false,
             Recreate::Always if is_named => true,
+            _ if self.options.recreates_dependencies && !is_named => true,
             Recreate::Always | Recreate::Changed => {
                 !definition.fingerprint.matches(member)
                     && !self.engine.matches_as_adopted(member, &definition.request, &definition.files)?

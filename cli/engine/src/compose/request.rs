@@ -424,6 +424,17 @@ fn build_host_config(
     })
 }
 
+/// Applies the default of `create_host_path`. It is no part of the fingerprint, because it has no effect on a container that exists.
+pub(super) fn create_missing_bind_sources(project: &Project, service_key: &str, request: &mut CreateContainer) {
+    let volumes = project.services.get(service_key).map_or(&[][..], |service| &service.volumes);
+    for mount in request.body.host_config.iter_mut().flat_map(|host| &mut host.mounts).flatten() {
+        let volume = volumes.iter().find(|volume| volume.target == mount.target);
+        if let (Some(volume), Some(options)) = (volume, &mut mount.bind_options) {
+            options.create_mountpoint = volume.bind.as_ref().and_then(|bind| bind.create_host_path).or(Some(true));
+        }
+    }
+}
+
 /// Converts a service's volumes, secrets and configs to `Binds` and `Mounts`. SELinux relabeling can only be requested in the `Binds` form.
 fn build_binds_and_mounts(project: &Project, service: &Service) -> (Vec<String>, Vec<Mount>) {
     let (mut binds, mut mounts) = (Vec::new(), Vec::new());

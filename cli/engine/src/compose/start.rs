@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_compose::model::{Condition, Hook};
+use skep_compose::model::{Condition, Hook, Service};
 use skep_compose::{Project, restarts_with};
 use skep_runtime::StopOptions;
 use tokio_util::sync::CancellationToken;
@@ -20,12 +20,24 @@ use crate::error::{Error, Result, chain_of};
 /// Options for starting a project's containers.
 #[derive(Debug, Clone, Default)]
 pub struct Start {
-    /// Afterwards, wait until all containers stay up and are healthy, or have completed if a service waits for that.
-    pub waits: bool,
+    /// What to wait for afterwards.
+    pub wait: Wait,
     /// The limit for that wait, and for each service's wait for its dependencies.
     pub wait_timeout: Option<Duration>,
     /// Cancelling it fails the waits and hooks that have not finished. The containers that need no wait still start.
     pub interrupt: CancellationToken,
+}
+
+/// What a start waits for before it succeeds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Wait {
+    /// Nothing.
+    #[default]
+    Nothing,
+    /// None of the containers that were started fails at once.
+    Survival,
+    /// All containers stay up and are healthy, or have completed if a service waits for that.
+    Readiness,
 }
 
 /// What happens to a service's containers when their turn comes.
@@ -87,7 +99,13 @@ impl Engine {
     ///
     /// # Errors
     /// Same errors as [`Self::start_services`], or a service waits for one that has no container.
-    pub async fn compose_start(&self, project: &Project, services: &[&str], on_progress: OnProgress<'_>) -> Result<()> {
+    pub async fn compose_start(
+        &self,
+        project: &Project,
+        services: &[&str],
+        options: &Start,
+        on_progress: OnProgress<'_>,
+    ) -> Result<()> {
         let containers = self.load_service_containers(project, services).await?;
         for (key, service) in project.services.iter().filter(|(key, _)| services.contains(&key.as_str())) {
             for (name, dependency) in &service.depends_on {
@@ -99,7 +117,7 @@ impl Engine {
                 }
             }
         }
-        self.start_services(project, &containers, &Start::default(), on_progress).await
+        self.start_services(project, &containers, options, on_progress).await
     }
 
     /// Starts those of `containers` that do not run. A service waits for its dependencies among `containers`, and for no other.
@@ -116,10 +134,11 @@ impl Engine {
         let containers: Vec<&Member> = containers.iter().collect();
         let startup = Startup::new(self, project, &containers, options, on_progress);
         startup.run(Turn::Start).await?;
-        if options.waits {
-            startup.wait_until_all_are_up().await?;
+        match options.wait {
+            Wait::Nothing => Ok(()),
+            Wait::Survival => startup.wait_for_early_failures().await,
+            Wait::Readiness => startup.wait_until_all_are_up().await,
         }
-        Ok(())
     }
 
     /// Waits until `containers` meet the conditions of a service's `depends_on`.
@@ -259,6 +278,23 @@ impl<'a> Startup<'a> {
             requirements.push(Requirement::new(member, condition));
         }
         self.wait(requirements).await
+    }
+
+    async fn wait_for_early_failures(&self) -> Result<()> {
+        let started = Vec::from_iter(self.containers.iter().copied().filter(|member| !member.is_running()));
+        let requirement = |member: &&'a Member| {
+            let dependencies = self.project.services.get(&member.service).map(|service| &service.depends_on);
+            let has_new_dependency =
+                started.iter().any(|other| dependencies.is_some_and(|it| it.contains_key(&other.service)));
+            let mut requirement = Requirement::survival(member, has_new_dependency);
+            let mut services = self.project.services.iter();
+            let is_optional =
+                |service: &Service| service.depends_on.get(&member.service).is_some_and(|it| !it.required);
+            requirement.optional_for = services.find(|(_, service)| is_optional(service)).map(|(key, _)| key.as_str());
+            requirement
+        };
+        let result = self.wait(started.iter().map(requirement).collect()).await;
+        result.map_err(|error| error.because("a service has failed at its start (see `skep compose logs`)"))
     }
 
     async fn wait(&self, requirements: Vec<Requirement<'_>>) -> Result<()> {

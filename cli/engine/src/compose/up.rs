@@ -39,6 +39,8 @@ pub struct Up {
     pub no_deps: bool,
     /// Which containers are recreated.
     pub recreate: Recreate,
+    /// Recreate the dependencies of the named services, even if they have not changed.
+    pub recreates_dependencies: bool,
     /// Replica counts by service, overriding the Compose file.
     pub scale: BTreeMap<String, u64>,
     /// Remove the containers of services that are not in the Compose file, and the ended ones of `compose run`.
@@ -152,7 +154,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Prepares for `compose run`: creates networks and volumes and, unless `no_deps`, brings the dependencies up.
+    /// Prepares for `compose run`: creates networks and volumes and, unless `options.no_deps`, brings the dependencies up.
     ///
     /// # Errors
     /// Same errors as [`Self::compose_create`].
@@ -160,12 +162,12 @@ impl Engine {
         &self,
         project: &Project,
         service: &str,
-        no_deps: bool,
+        options: &Up,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let mut selection = Selection::new(project, &[service.to_owned()], !no_deps)?;
+        let mut selection = Selection::new(project, &[service.to_owned()], !options.no_deps)?;
         selection.services.retain(|key| *key != service);
-        let containers = self.create_selection(project, &selection, &Up::default(), progress).await?;
+        let containers = self.create_selection(project, &selection, options, progress).await?;
         self.start_services(project, &containers, &Start::default(), progress).await?;
         self.wait_for_dependencies(project, service, &containers, progress).await
     }
@@ -178,8 +180,9 @@ impl Engine {
         &self,
         project: &Project,
         service: &str,
-        request: CreateContainer,
+        mut request: CreateContainer,
     ) -> Result<CreateResponse> {
+        super::request::create_missing_bind_sources(project, service, &mut request);
         self.create_with_inline_files(request, &collect_inline_secret_files(project, service)?).await
     }
 }

@@ -2,7 +2,8 @@
 
 use std::io::Read;
 
-use skep_buildkit::{BuildImage, BuildKit, BuildProgress, BuildResult, BuildSession, ImageLoader};
+use skep_builder::{BuildImage, BuildProgress};
+use skep_buildkit::{BuildKit, BuildResult, BuildSession, ImageLoader};
 use skep_image::{ImageId, NoProgress, Reference};
 
 use super::LoadImages;

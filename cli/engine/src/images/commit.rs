@@ -7,13 +7,14 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use skep_builder::EditedConfig;
 use skep_image::{Draft, Image, ImageConfig, ImageId, LAYERS_MAX, Platform, Progress, Reference, RegistrySettings};
 use skep_runtime::Runtime;
 use skep_runtime::config::ContainerRecord;
 
+use super::build::from_builder;
 use super::complete_archive::add_complete_layer;
 use super::compressed::decompress_bzip2_or_xz;
-use super::dockerfile::{self, EditedConfig};
 use super::{PlatformChoice, to_docker_config};
 use crate::convert::container::config::to_runtime_health_check;
 use crate::docker::create::Config;
@@ -78,9 +79,9 @@ impl Engine {
                 record.config.image
             )));
         }
-        let mut edited_config = EditedConfig { config: container_image_config(&record, &image), on_build: Vec::new() };
+        let mut edited_config = EditedConfig::from(container_image_config(&record, &image));
         merge_config(&mut edited_config, &request.config)?;
-        edited_config.apply_instructions(&request.changes)?;
+        edited_config.apply_changes(&request.changes).map_err(from_builder)?;
         let mut image_draft = Draft::new(runtime.images(), Some(&base_image_id))?;
         let has_layer = add_diff_layer(&runtime, &record.id, !request.no_pause, &mut image_draft)?;
 
@@ -115,7 +116,7 @@ impl Engine {
         let runtime = self.runtime()?;
         reject_digest_reference(request.reference.as_ref())?;
         let mut edited_config = EditedConfig::default();
-        edited_config.apply_instructions(&request.changes)?;
+        edited_config.apply_changes(&request.changes).map_err(from_builder)?;
         if let Some(platform) = request.platform.0.as_ref().filter(|platform| platform.os != "linux") {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
         }
@@ -196,18 +197,21 @@ fn container_image_config(record: &ContainerRecord, image: &Image) -> ImageConfi
 
 /// Overrides the container's configuration with the requested values. Lists and labels are merged.
 fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<()> {
+    for port in overrides.exposed_ports.iter().flat_map(|ports| ports.names()) {
+        edited_config.expose(port).map_err(Error::bad_argument)?;
+    }
+    for variable in overrides.env.iter().flatten() {
+        let (name, value) = variable.split_once('=').unwrap_or((variable.as_str(), ""));
+        edited_config.set_variable(name, value);
+    }
+    for path in overrides.volumes.iter().flat_map(|volumes| volumes.names()) {
+        edited_config.add_volume(path.to_owned());
+    }
     let config = &mut edited_config.config;
     for (new_value, field) in [(&overrides.user, &mut config.user), (&overrides.working_dir, &mut config.working_dir)] {
         if !new_value.is_empty() {
             field.clone_from(new_value);
         }
-    }
-    for port in overrides.exposed_ports.iter().flat_map(|ports| ports.names()) {
-        dockerfile::add_exposed_ports(&mut config.exposed_ports, port, &[]).map_err(Error::bad_argument)?;
-    }
-    for variable in overrides.env.iter().flatten() {
-        let (name, value) = variable.split_once('=').unwrap_or((variable.as_str(), ""));
-        dockerfile::set_env_var(&mut config.env, name, value);
     }
     let [entrypoint, cmd] = [&overrides.entrypoint, &overrides.cmd].map(|args| args.clone().unwrap_or_default());
     if !entrypoint.is_empty() {
@@ -215,9 +219,6 @@ fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<
         (config.entrypoint, config.cmd) = (entrypoint, cmd);
     } else if !cmd.is_empty() {
         config.cmd = cmd;
-    }
-    for path in overrides.volumes.iter().flat_map(|volumes| volumes.names()) {
-        dockerfile::insert_sorted(&mut config.volumes, path.to_owned());
     }
     config.labels.extend(overrides.labels.clone().unwrap_or_default());
     let stop_signal = overrides.stop_signal.clone().filter(|signal| !signal.is_empty());
@@ -312,7 +313,7 @@ mod tests {
             stop_signal: Some("SIGQUIT".to_owned()),
             ..ImageConfig::default()
         };
-        let before = EditedConfig { config, on_build: Vec::new() };
+        let before = EditedConfig::from(config);
         let mut unchanged = before.clone();
         merge_config(&mut unchanged, &Config::default()).unwrap();
         assert_eq!(unchanged, before);
@@ -323,7 +324,7 @@ mod tests {
         });
         let mut changed = before;
         merge_config(&mut changed, &serde_json::from_value(overrides).unwrap()).unwrap();
-        let EditedConfig { config, on_build } = changed;
+        let EditedConfig { config, on_build, .. } = changed;
         assert_eq!(config.env, strings(&["A=1", "B=3", "C=4"]));
         assert_eq!((config.entrypoint, config.cmd), (strings(&["new"]), Vec::new()));
         assert_eq!((config.volumes, config.exposed_ports), (strings(&["/a", "/b"]), strings(&["80/tcp"])));

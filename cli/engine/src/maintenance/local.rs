@@ -158,7 +158,7 @@ impl Engine {
         }
         if selection.build_cache {
             let engine = self.clone();
-            let result = run_blocking(move || engine.prune_builds(&Filters::default())).await;
+            let result = run_blocking(move || engine.prune_builds(&Filters::default()).map(|(_, bytes)| bytes)).await;
             let reclaimed_bytes = report.record_error("the build cache", result);
             report.space_reclaimed += reclaimed_bytes;
         }

@@ -52,11 +52,13 @@ pub(super) async fn run_attached(
     let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
     let watched: Vec<&Member> =
         containers.iter().filter(|member| is_watched(project, containers, member, args)).collect();
-    let printer = LogPrinter::new(watched.iter().copied().filter(|member| shows_logs(project, member)), &args.lines);
+    let is_shown = |member: &Member| is_shown(project, member, args);
+    let printer =
+        LogPrinter::new(watched.iter().copied().filter(|member| is_shown(member)), &args.lines, args.timestamps);
     let ((report_sender, reports), (over_sender, is_over)) = (mpsc::unbounded_channel(), watch::channel(false));
     let mut watchers = Vec::new();
     for member in watched {
-        let printer = shows_logs(project, member).then_some(&printer);
+        let printer = is_shown(member).then_some(&printer);
         watchers.push(Watcher::begin(engine, member, printer, report_sender.clone(), is_over.clone()).await?);
     }
     drop(report_sender);
@@ -163,11 +165,21 @@ async fn next_signal([interrupt, terminate]: &mut [Signal; 2]) {
 
 /// Whether the container's exit can end `up`. As in Docker Compose, those of the named services can, or else those whose logs it shows.
 fn is_watched(project: &Project, containers: &[Member], member: &Member, args: &Flags) -> bool {
+    let is_shown = |member: &Member| is_shown(project, member, args);
     match args.create.services.as_slice() {
-        _ if args.exit_code_from.as_ref() == Some(&member.service) => true,
-        [] => shows_logs(project, member) || !containers.iter().any(|other| shows_logs(project, other)),
+        _ if args.exit_code_from.as_ref() == Some(&member.service) || is_shown(member) => true,
+        [] => !containers.iter().any(is_shown),
         named_services => named_services.contains(&member.service),
     }
+}
+
+/// Whether `up` prints the container's output.
+fn is_shown(project: &Project, member: &Member, args: &Flags) -> bool {
+    let (service, named_services) = (&member.service, &args.create.services);
+    let is_selected = named_services.is_empty() || named_services.contains(service) || args.attach_dependencies;
+    let is_shown =
+        if args.attach.is_empty() { is_selected && shows_logs(project, member) } else { args.attach.contains(service) };
+    is_shown && !args.no_attach.contains(service)
 }
 
 pub(super) fn shows_logs(project: &Project, member: &Member) -> bool {

@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::{fs, iter};
 
 use anyhow::{Context, Error, Result, anyhow, bail};
-use skep_client::images::{self, build_context_path};
+use skep_client::images::{self, BuiltIds, build_context_path};
 use skep_compose::model::{self, Service};
 use skep_compose::{ImagePolicy, Project, Warning};
 use skep_engine::compose::service_image_name;
 use skep_engine::images::{PlatformChoice, PullPolicy};
-use skep_image::{Platform, Reference};
+use skep_image::{ImageId, Platform, Reference};
 use tempfile::NamedTempFile;
 
 use super::project::print_warnings;
@@ -31,7 +31,8 @@ pub(super) struct ImageOptions<'a> {
     pub(super) never_builds: bool,
     /// A pull policy that overrides those of the services.
     pub(super) pull: Option<&'a str>,
-    pub(super) is_quiet: bool,
+    pub(super) pulls_quietly: bool,
+    pub(super) builds_quietly: bool,
 }
 
 /// Implements `skep compose build`.
@@ -40,16 +41,18 @@ pub(super) fn build_project_images(node: &Node, project: &Project, args: &Build)
     let mut extra_flags: Vec<String> =
         boolean_flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()).collect();
     extra_flags.extend(args.build_arg.iter().map(|text| format!("--build-arg={text}")));
-    for service_key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
-        if let Some(build_config) = project.services.get(service_key).and_then(|service| service.build.as_ref()) {
-            build_service_image(node, project, service_key, build_config, &extra_flags)?;
-        }
-    }
+    extra_flags.extend(args.memory.iter().map(|size| format!("--memory={size}")));
+    extra_flags.extend(args.ssh.iter().map(|agent| format!("--ssh={agent}")));
+    build_services(node, project, &project.select_services(&args.services, args.with_dependencies)?, &extra_flags)?;
     if !args.push {
         return Ok(0);
     }
-    let push =
-        Push { ignore_push_failures: false, include_deps: false, quiet: args.quiet, services: args.services.clone() };
+    let push = Push {
+        ignore_push_failures: false,
+        include_deps: args.with_dependencies,
+        quiet: args.quiet,
+        services: args.services.clone(),
+    };
     push_project_images(node, project, &push)
 }
 
@@ -83,10 +86,12 @@ pub(super) fn push_project_images(node: &Node, project: &Project, args: &Push) -
 /// Implements `skep compose pull`.
 pub(super) fn pull_project_images(node: &Node, project: &Project, args: &Pull) -> Result<i32> {
     let mut exit_code = 0;
-    for key in project.select_services(&args.services, false).map_err(|error| anyhow!(error))? {
+    for key in project.select_services(&args.services, args.include_deps)? {
         let Some(service @ Service { image: Some(image), .. }) = project.services.get(key) else { continue };
         let platform = PlatformChoice::read(service.platform.as_deref())?;
-        let skips_pull = match ImagePolicy::of(service).map_err(Error::msg)? {
+        let policy =
+            args.policy.as_deref().map_or_else(|| ImagePolicy::of(service), |name| ImagePolicy::read(name).map(Some));
+        let skips_pull = match policy.map_err(Error::msg)? {
             _ if args.ignore_buildable && service.build.is_some() => true,
             Some(ImagePolicy::Never | ImagePolicy::Build) => true,
             Some(ImagePolicy::Missing) => {
@@ -136,7 +141,7 @@ pub(super) fn ensure_images(
         if policy == PullPolicy::Never || node.engine().has_image(image, platform, policy)? {
             return Ok(());
         }
-        match pull_image(node, image, platform, image_options.is_quiet) {
+        match pull_image(node, image, platform, image_options.pulls_quietly) {
             Err(error) if can_be_built(image) => {
                 print_warnings(&[format!("{image} was not pulled: {}", failure::format_error_chain(&error))]);
                 Ok(())
@@ -158,14 +163,27 @@ pub(super) fn ensure_images(
             pull_if_needed(image, &PlatformChoice::default(), ImagePolicy::Missing)?;
         }
     }
-    for (key, service) in services.iter().filter(|_| !image_options.never_builds) {
-        let Some(build_config) = &service.build else { continue };
+    let mut to_build = Vec::new();
+    for (key, service) in services.iter().filter(|(_, service)| service.build.is_some() && !image_options.never_builds)
+    {
         let (image, platform) = (service_image_name(project, key), PlatformChoice::read(service.platform.as_deref())?);
         if service_pull_policy(service, image_options)? == ImagePolicy::Build
             || !node.engine().has_image(&image, &platform, PullPolicy::Missing)?
         {
-            build_service_image(node, project, key, build_config, &[])?;
+            to_build.push(*key);
         }
+    }
+    build_services(node, project, &to_build, image_options.builds_quietly.then(|| "--quiet".to_owned()).as_slice())
+}
+
+/// Builds those of the services that have a `build` section, after the services that their `service:` contexts name.
+fn build_services(node: &Node, project: &Project, keys: &[&str], extra_flags: &[String]) -> Result<()> {
+    let mut built = BuiltIds::default();
+    for (key, service, build) in images::build_order(project, keys)? {
+        let name = images::image_name(&project.name, key, service);
+        let flags = [built.pin_contexts(&build_flags(project, key, build)?), extra_flags.to_vec()].concat();
+        let id = build_service_image(node, project, key, build, flags)?;
+        built.0.extend(id.map(|id| (name, id.to_string())));
     }
     Ok(())
 }
@@ -196,10 +214,10 @@ fn build_service_image(
     project: &Project,
     service_key: &str,
     build: &model::Build,
-    extra_flags: &[String],
-) -> Result<()> {
-    let argv = build_flags(project, service_key, build)?.into_iter().chain(extra_flags.iter().cloned());
-    let argv = argv.chain(style::progress_mode().map(|mode| format!("--progress={mode}")));
+    flags: Vec<String>,
+) -> Result<Option<ImageId>> {
+    let variables = images::secret_variables(project, build);
+    let argv = flags.into_iter().chain(style::progress_mode().map(|mode| format!("--progress={mode}")));
     print_warnings(multi_platform_warning(project, service_key, build).as_slice());
     // The temporary file lives until the build ends; the build context is not modified.
     let inline_dockerfile = build.dockerfile_inline.as_deref().map(write_inline_dockerfile).transpose()?;
@@ -210,7 +228,9 @@ fn build_service_image(
         Ok(mut cli) => {
             cli.command.as_mut().map_or(Ok(()), defaults::fill_unset_flags)?;
             match cli.command {
-                Some(Command::Build(args)) => image::build::build_image(node, &args).map(drop),
+                Some(Command::Build(args)) => {
+                    image::build::build_with_variables(node, &args, &|name| variables.get(name).cloned())
+                }
                 _ => bail!(
                     "the build section of service {service_key:?} is not read as `skep build`: report this as a bug"
                 ),
@@ -252,8 +272,10 @@ fn multi_platform_warning(compose_project: &Project, key: &str, build: &model::B
 
 /// Converts a `build` section to flags of `skep build`.
 fn build_flags(project: &Project, service_key: &str, build: &model::Build) -> Result<Vec<String>> {
-    let flags = images::build_flags(project, service_key, build, select_build_platform(project, service_key, build))?;
-    Ok([vec![format!("--tag={}", service_image_name(project, service_key))], flags].concat())
+    let platform = select_build_platform(project, service_key, build);
+    let name = images::find_service(project, service_key).map(|it| images::image_name(&project.name, service_key, it));
+    let flags = images::build_flags(project, &project.name, service_key, build, platform)?;
+    Ok(name.map(|name| format!("--tag={name}")).into_iter().chain(flags).collect())
 }
 
 #[cfg(test)]

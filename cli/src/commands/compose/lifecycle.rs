@@ -5,10 +5,11 @@ use skep_compose::Project;
 use skep_compose::model::Service;
 use skep_engine::compose::{Down, Member, ProgressEvent, project_from_containers, service_image_name};
 use skep_engine::containers::RemoveContainer;
+use skep_engine::streams::WaitCondition;
 
 use super::style::print_progress;
-use super::{list_service_containers, project};
-use crate::args::compose::{Down as DownFlags, Kill, ProjectFlags, Remove, Stop};
+use super::{list_service_containers, project, up};
+use crate::args::compose::{Down as DownFlags, Kill, ProjectFlags, Remove, Restart, Start, Stop, Wait};
 use crate::commands::container::prune::prompt_confirmation;
 use crate::context::{self, Node};
 use crate::format::output;
@@ -63,9 +64,14 @@ pub(super) fn stop_services(node: &Node, flags: &ProjectFlags, args: &Stop) -> R
 }
 
 /// Implements `skep compose restart`.
-pub(super) fn restart_services(node: &Node, flags: &ProjectFlags, args: &Stop) -> Result<i32> {
+pub(super) fn restart_services(
+    node: &Node,
+    flags: &ProjectFlags,
+    Restart { no_deps, stop: args }: &Restart,
+) -> Result<i32> {
     let project = project::load_to_manage(node, flags, &args.services)?;
-    let containers = list_managed_containers(node, &project, &project.with_restarted_dependents(&args.services))?;
+    let services = if *no_deps { args.services.clone() } else { project.with_restarted_dependents(&args.services) };
+    let containers = list_managed_containers(node, &project, &services)?;
     let members: Vec<&Member> = containers.iter().collect();
     let _restart_locks = members
         .iter()
@@ -78,7 +84,11 @@ pub(super) fn restart_services(node: &Node, flags: &ProjectFlags, args: &Stop) -
 }
 
 /// Implements `skep compose start`.
-pub(super) fn start_services(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<i32> {
+pub(super) fn start_services(
+    node: &Node,
+    flags: &ProjectFlags,
+    Start { wait, wait_timeout, services }: &Start,
+) -> Result<i32> {
     let project = project::load_to_manage(node, flags, services)?;
     let containers = list_managed_containers(node, &project, services)?;
     // Only the services named on the command line must have a container. Others may have been scaled to zero or never started.
@@ -90,8 +100,36 @@ pub(super) fn start_services(node: &Node, flags: &ProjectFlags, services: &[Stri
         bail!("project {:?} has no container to start: see `skep compose up`", project.name);
     }
     let selected_services = project.select_services(services, true)?;
-    context::block_on(async { Ok(node.engine().compose_start(&project, &selected_services, &print_progress).await?) })?;
+    let options = up::start_options(*wait, *wait_timeout, false);
+    context::block_on(async {
+        Ok(node.engine().compose_start(&project, &selected_services, &options, &print_progress).await?)
+    })?;
     Ok(0)
+}
+
+/// Implements `skep compose wait`: waits for all containers of the services, and returns the highest exit code.
+pub(super) fn wait_for_services(node: &Node, flags: &ProjectFlags, args: &Wait) -> Result<i32> {
+    let project = project::load_to_manage(node, flags, &args.services)?;
+    let mut containers = list_managed_containers(node, &project, &args.services)?;
+    containers.retain(|member| member.container.state != "created");
+    if let Some(service) = args.services.iter().find(|service| !containers.iter().any(|it| it.service == **service)) {
+        bail!("service {service:?} has no container to wait for: see `skep compose up`");
+    }
+    let exit_code = context::block_on(async {
+        let mut highest = 0;
+        for Member { container, .. } in &containers {
+            let code = node.engine().wait(&container.id, WaitCondition::NotRunning).await?.await?;
+            output::print_line(format!("container {:?} exited with status code {code}", container.id))?;
+            highest = highest.max(code);
+        }
+        Ok(highest)
+    })?;
+    if args.down_project {
+        context::block_on(async {
+            Ok(node.engine().compose_down(&project, &[], &Down::default(), &print_progress).await?)
+        })?;
+    }
+    Ok(exit_code)
 }
 
 /// Implements `skep compose pause` and `skep compose unpause`. A container that fails does not keep the others from their turn.

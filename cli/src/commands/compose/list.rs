@@ -15,7 +15,7 @@ use skep_engine::docker::image::Image;
 use skep_engine::images::PlatformChoice;
 
 use super::{find_running_container, list_service_containers, project};
-use crate::args::compose::{Images, List as ListFlags, Port, ProjectFlags, Projects};
+use crate::args::compose::{Images, List as ListFlags, Port, ProjectFlags, Projects, STATUSES};
 use crate::args::container::Port as OfContainer;
 use crate::commands::container::{list, port, top as processes};
 use crate::context::Node;
@@ -30,7 +30,17 @@ pub(super) fn list_project_containers(node: &Node, flags: &ProjectFlags, args: &
     let project = project::load_to_inspect(node, flags, &args.named)?;
     let now = Timestamp::now();
     let mut containers = list_service_containers(node, &project, &args.named)?;
-    containers.retain(|member| args.all || !member.has_ended() && !member.is_one_off);
+    let filters = filter::to_filters(&args.filter);
+    filters.reject_unknown_keys(&["status"])?;
+    let statuses = [&args.status, filters.values("status")].concat();
+    if let Some(status) = statuses.iter().find(|status| !STATUSES.contains(&status.as_str())) {
+        bail!("invalid status {status:?}: must be one of {}", STATUSES.join(", "));
+    }
+    containers.retain(|member| match statuses.as_slice() {
+        [] => args.all || !member.has_ended() && !member.is_one_off,
+        statuses => statuses.contains(&member.container.state),
+    });
+    containers.retain(|member| args.orphans || project.services.contains_key(&member.service));
     if args.services && !args.quiet {
         let services: BTreeSet<&str> = containers.iter().map(|member| member.service.as_str()).collect();
         services.into_iter().try_for_each(output::print_line)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use skep_compose::{Config, Environment, Loaded, LocalProject, Project, is_valid_project_name};
 use skep_engine::compose::{CONFIG_FILES, Member, WORKING_DIRECTORY, project_from_containers};
 
@@ -19,45 +19,82 @@ const DEFAULT_FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-co
 const OVERRIDE_FILE_NAMES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
+/// One of the ways in which [`LocalProject`] loads a project.
+type Load = fn(&LocalProject) -> skep_compose::Result<Loaded>;
+
 /// Loads the project that the flags of `compose` select, to create containers of `services` or of all.
 ///
 /// # Errors
-/// No Compose file is found, or one is invalid.
-pub(super) fn load_from_flags(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Project> {
-    accept(locate_project(flags, services, skip_interpolation)?.load_selected()?)
+/// No Compose file is found, or one is invalid; or the project may be another directory's.
+pub(super) fn load_to_create(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+    let local_project = locate_project(flags, services, false)?;
+    let loaded = local_project.load_selected()?;
+    let has_own_name = has_own_name(&local_project, &loaded.project);
+    let project = accept_for_directory(node, local_project, loaded, LocalProject::load_selected)?;
+    node.engine().claim_project_directory(&project, has_own_name)?;
+    Ok(project)
 }
 
 /// Loads the project for a command that creates no container, and so needs no `env_file`.
 ///
 /// # Errors
-/// Same errors as [`load_from_flags`].
-pub(super) fn load_definitions(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Project> {
-    accept(locate_project(flags, services, skip_interpolation)?.load_without_service_files()?)
+/// Same errors as [`load_to_create`].
+pub(super) fn load_definitions(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+    let local_project = locate_project(flags, services, false)?;
+    let loaded = local_project.load_without_service_files()?;
+    accept_for_directory(node, local_project, loaded, LocalProject::load_without_service_files)
+}
+
+/// Loads the project for `config`, which does not look at the host.
+///
+/// # Errors
+/// No Compose file is found, or one is invalid.
+pub(super) fn load_to_print(
+    flags: &ProjectFlags,
+    services: &[String],
+    skip_interpolation: bool,
+    load: Load,
+) -> Result<Project> {
+    accept(load(&locate_project(flags, services, skip_interpolation)?)?)
+}
+
+/// Whether a flag, a variable or a file names the project. Otherwise its directory does.
+fn has_own_name(local_project: &LocalProject, project: &Project) -> bool {
+    local_project.name.is_some() || project.place(&["name"]).is_some()
+}
+
+/// Like [`accept`]. A project without a name of its own must be that of its directory, and is loaded again if that has another name.
+fn accept_for_directory(node: &Node, local_project: LocalProject, loaded: Loaded, load: Load) -> Result<Project> {
+    if has_own_name(&local_project, &loaded.project) {
+        return accept(loaded);
+    }
+    match node.engine().project_name_of_directory(&loaded.project)? {
+        name if name == loaded.project.name => accept(loaded),
+        name => accept(load(&LocalProject { name: Some(name), ..local_project })?),
+    }
 }
 
 /// Loads the project for a command that starts, stops or removes existing containers. With a project name and without `--file`, it can be
 /// rebuilt from container labels instead of the Compose files.
 ///
 /// # Errors
-/// Same errors as [`load_from_flags`].
+/// Same errors as [`load_to_create`].
 pub(super) fn load_to_manage(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
-    if flags.file.is_empty() {
-        load_to_inspect(node, flags, services)
-    } else {
-        load_definitions(flags, services, false)
-    }
+    if flags.file.is_empty() { load_to_inspect(node, flags, services) } else { load_definitions(node, flags, services) }
 }
 
 /// Loads the project for a command that only has to find containers. With a project name, it can be rebuilt from container labels instead
 /// of the Compose files.
 ///
 /// # Errors
-/// Same errors as [`load_from_flags`].
+/// Same errors as [`load_to_create`].
 pub(super) fn load_to_inspect(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
     let mut local_project = LocalProject { services: services.to_vec(), ..LocalProject::default() };
     let loaded_project =
         apply_flags(&mut local_project, flags).and_then(|()| Ok(local_project.load_without_service_files()?));
-    let Some(name) = explicit_name(flags, &local_project.environment) else { return accept(loaded_project?) };
+    let Some(name) = explicit_name(flags, &local_project.environment) else {
+        return accept_for_directory(node, local_project, loaded_project?, LocalProject::load_without_service_files);
+    };
     check_project_name(&name)?;
     let containers = node.engine().list_project_containers(&name)?;
     match loaded_project {
@@ -157,7 +194,7 @@ fn accept(Loaded { project, warnings }: Loaded) -> Result<Project> {
 /// Loads the Compose project as one merged document.
 ///
 /// # Errors
-/// Same errors as [`load_from_flags`].
+/// Same errors as [`load_to_create`].
 pub(super) fn config_from_flags(flags: &ProjectFlags, services: &[String], skip_interpolation: bool) -> Result<Config> {
     let local_project = locate_project(flags, services, skip_interpolation)?;
     local_project.name.as_deref().map(check_project_name).transpose()?;
@@ -211,7 +248,7 @@ fn apply_flags(local_project: &mut LocalProject, flags: &ProjectFlags) -> Result
     local_project.files =
         names_to_paths(&flag_or_env_list(&flags.file, &local_project.environment, "COMPOSE_FILE", &separator));
     if local_project.files.is_empty() {
-        local_project.files = find_default_files(local_project.directory.as_deref())?;
+        local_project.files = find_default_files(local_project)?;
     }
     local_project.read_env_files()?;
     local_project.name = explicit_name(flags, &local_project.environment);
@@ -258,9 +295,9 @@ fn names_to_paths(names: &[String]) -> Vec<PathBuf> {
 }
 
 /// Finds the default Compose files in the project directory, or else in the working directory, or in the nearest ancestor that has one.
-fn find_default_files(project_directory: Option<&Path>) -> Result<Vec<PathBuf>> {
-    let cwd = std::env::current_dir().context("cannot determine the working directory")?;
-    let project_directory = project_directory.map(|directory| cwd.join(directory));
+fn find_default_files(local_project: &LocalProject) -> Result<Vec<PathBuf>> {
+    let cwd = local_project.absolute(Path::new("."))?;
+    let project_directory = local_project.directory.as_ref().map(|it| local_project.absolute(it)).transpose()?;
     for directory in project_directory.iter().flat_map(|directory| directory.ancestors()).chain(cwd.ancestors()) {
         let find_first_existing = |names: [&str; 4]| {
             // Files in the working directory keep a relative name.
@@ -307,8 +344,9 @@ mod tests {
             project_directory: Some(directory.path().display().to_string()),
             project_name: project_name.map(str::to_owned),
         };
-        let project = load_from_flags(&flags(None), &[], false).unwrap();
+        let load = |name| locate_project(&flags(name), &[], false).unwrap().load_selected().unwrap().project;
+        let project = load(None);
         assert_eq!((project.name.as_str(), project.services.len()), ("mine", 2));
-        assert_eq!(load_from_flags(&flags(Some("other")), &[], false).unwrap().name, "other");
+        assert_eq!(load(Some("other")).name, "other");
     }
 }

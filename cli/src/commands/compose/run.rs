@@ -6,6 +6,7 @@ use anyhow::{Error, Result, anyhow, bail};
 use skep_common::mount_point::same_place;
 use skep_common::{names, shell_words};
 use skep_compose::Project;
+use skep_engine::compose::Up;
 use skep_engine::containers::CreateContainer;
 use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
 use skep_engine::docker::create::{HostConfig, RestartPolicy};
@@ -76,12 +77,21 @@ pub(super) fn run_one_off_container(node: &Node, project: &Project, args: Run) -
     let service = args.words.first().cloned().unwrap_or_default();
     let services =
         project.select_services(std::slice::from_ref(&service), !args.no_deps).map_err(|error| anyhow!(error))?;
-    images::ensure_images(node, project, &services, &ImageOptions { builds: args.build, ..ImageOptions::default() })?;
+    let (pulls_quietly, builds_quietly) = (args.quiet || args.quiet_pull, args.quiet || args.quiet_build);
+    let image_options = ImageOptions {
+        builds: args.build,
+        never_builds: false,
+        pull: args.pull.as_deref(),
+        pulls_quietly,
+        builds_quietly,
+    };
+    images::ensure_images(node, project, &services, &image_options)?;
     let attached_streams =
         Attach { stdin: args.terminal.interactive && !args.detach, stdout: !args.detach, stderr: !args.detach };
     let created_container = context::block_on(async {
         let engine = node.engine();
-        engine.prepare_one_off(project, &service, args.no_deps, &print_progress).await?;
+        let options = Up { no_deps: args.no_deps, remove_orphans: args.remove_orphans, ..Up::default() };
+        engine.prepare_one_off(project, &service, &options, &print_progress).await?;
         let mut request = engine.one_off_container(project, &service, args.service_ports)?;
         apply_run_flags(&mut request, &args, project, &service)?;
         Ok(engine.create_one_off(project, &service, request).await?)
@@ -138,7 +148,11 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
     let env_overrides = env::merge_env_files_and_flags(&env_file, &env).map_err(Error::msg)?;
     // A variable without a value keeps the service's value.
     let env_overrides = env_overrides.into_iter().filter(|variable| variable.contains('='));
-    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(env_overrides)));
+    let from_files =
+        project.read_variable_files(&args.env_from_file)?.into_iter().map(|(name, value)| format!("{name}={value}"));
+    config.env = Some(dedup_env(config.env.take().into_iter().flatten().chain(from_files).chain(env_overrides)));
+    let labels = args.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
+    config.labels.get_or_insert_default().extend(labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
     config.user = args.user.clone().unwrap_or_else(|| config.user.clone());
     config.working_dir = args.workdir.clone().unwrap_or_else(|| config.working_dir.clone());
     let (is_attached, has_input) = (!args.detach, args.terminal.interactive && !args.detach);
@@ -147,10 +161,22 @@ fn apply_run_flags(request: &mut CreateContainer, args: &Run, project: &Project,
     config.tty = args.terminal.tty == Some(true) || has_terminal(&args.terminal);
     let host = request.body.host_config.get_or_insert_default();
     (host.auto_remove, host.restart_policy) = (args.rm, RestartPolicy::default());
+    // A flag overrides what the service says about the same capability.
+    for (list, added, removed) in
+        [(&mut host.cap_add, &args.cap_add, &args.cap_drop), (&mut host.cap_drop, &args.cap_drop, &args.cap_add)]
+    {
+        let kept = list.iter().flatten().flatten().filter(|name| !removed.contains(name));
+        *list = Some(Some(kept.chain(added).cloned().collect()));
+    }
     if !args.publish.is_empty() {
         host.port_bindings = Some(parse_port_bindings(&args.publish)?);
     }
-    args.volume.iter().try_for_each(|text| override_mount(host, project, text))
+    args.volume.iter().try_for_each(|text| override_mount(host, project, text))?;
+    let endpoints = request.body.networking_config.iter_mut().flat_map(|config| &mut config.endpoints_config);
+    for (_, endpoint) in endpoints.flat_map(|named| &mut named.0).filter(|_| args.use_aliases) {
+        endpoint.aliases.get_or_insert_default().push(service.to_owned());
+    }
+    Ok(())
 }
 
 /// Adds a `--volume` mount, replacing the service's mount at the same target.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use skep_compose::Project;
-use skep_engine::compose::{AnonymousVolumes, Member, Recreate, Start, Up};
+use skep_engine::compose::{AnonymousVolumes, Member, Recreate, Start, Up, Wait};
 
 use super::attached::run_attached;
 use super::images::{self, ImageOptions};
@@ -24,18 +24,22 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     if services.is_empty() {
         bail!("no service selected: name one, or enable a profile with --profile");
     }
-    if let Some(name) = args.exit_code_from.as_ref().filter(|name| !services.contains(&name.as_str())) {
+    if let Some(name) = args.exit_code_from.iter().chain(&args.attach).find(|name| !services.contains(&name.as_str())) {
         bail!("no such service: {name}");
     }
     let Create { build, no_build, pull, quiet_pull, .. } = &args.create;
-    let image_options =
-        ImageOptions { builds: *build, never_builds: *no_build, pull: pull.as_deref(), is_quiet: *quiet_pull };
+    let image_options = ImageOptions {
+        builds: *build,
+        never_builds: *no_build,
+        pull: pull.as_deref(),
+        pulls_quietly: *quiet_pull,
+        builds_quietly: args.quiet_build,
+    };
     images::ensure_images(node, project, &services, &image_options)?;
     if !options.remove_orphans && !project::is_enabled(project, "COMPOSE_IGNORE_ORPHANS") {
         warn_about_orphans(node, project)?;
     }
-    let wait_timeout = args.wait_timeout.filter(|seconds| *seconds > 0).map(Duration::from_secs);
-    let start = Start { waits: args.wait, wait_timeout, ..Start::default() };
+    let start = start_options(args.wait, args.wait_timeout, is_detached);
     context::block_on(async {
         let containers = node.engine().compose_create(project, &options, &print_progress).await?;
         if !is_detached {
@@ -48,10 +52,24 @@ pub(super) fn bring_project_up(node: &Node, project: &Project, args: &Flags) -> 
     })
 }
 
+/// Converts `--wait` and `--wait-timeout`. A detached command has to notice by itself that a container has failed.
+pub(super) fn start_options(waits: bool, timeout_seconds: Option<u64>, is_detached: bool) -> Start {
+    let wait = match (waits, is_detached) {
+        (true, _) => Wait::Readiness,
+        (false, true) => Wait::Survival,
+        (false, false) => Wait::Nothing,
+    };
+    Start {
+        wait,
+        wait_timeout: timeout_seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs),
+        ..Start::default()
+    }
+}
+
 /// Implements `skep compose scale`.
 pub(super) fn scale_services(node: &Node, flags: &ProjectFlags, args: Scale) -> Result<i32> {
     let services: Vec<String> = args.replicas.iter().map(|(service, _)| service.clone()).collect();
-    let project = project::load_from_flags(flags, &services, false)?;
+    let project = project::load_to_create(node, flags, &services)?;
     let create = Create { services, scale: args.replicas, no_build: true, ..Create::default() };
     bring_project_up(node, &project, &Flags { create, detach: true, no_deps: args.no_deps, ..Flags::default() })
 }
@@ -81,6 +99,7 @@ fn reject_incompatible_flags(args: &Flags, is_detached: bool) -> Result<()> {
         (*on_exit && *on_failure, "--abort-on-container-exit and --abort-on-container-failure"),
         (create.build && create.no_build, "--build and --no-build"),
         (create.force_recreate && create.no_recreate, "--force-recreate and --no-recreate"),
+        (args.always_recreate_deps && create.no_recreate, "--always-recreate-deps and --no-recreate"),
         (args.renew_anon_volumes && create.no_recreate, "--renew-anon-volumes and --no-recreate"),
     ] {
         if are_set {
@@ -101,6 +120,7 @@ fn up_options(args: &Flags) -> Up {
             (_, true) => Recreate::Never,
             _ => Recreate::Changed,
         },
+        recreates_dependencies: args.always_recreate_deps,
         scale: create_flags.scale.iter().cloned().collect(),
         remove_orphans: create_flags.remove_orphans,
         timeout: args.timeout,

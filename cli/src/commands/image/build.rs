@@ -1,25 +1,51 @@
-//! `build`: builds an image with buildah, or with a BuildKit daemon if one is configured.
+//! `build`: builds an image with skep's builder, or with a BuildKit daemon if one is configured.
 
 pub(crate) mod buildkit;
 
-use std::process::Stdio;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
-use skep_engine::images::{BuildImage, BuildResult, BuildStreams, PlatformChoice, words};
-use skep_image::{CredentialFiles, ImageId, Reference};
+use skep_common::blocking::run_blocking_or_unwind;
+use skep_engine::images::{
+    BuildAccess, BuildImage, BuildResult, BuildSecret, CancellationToken, PlatformChoice, words,
+};
+use skep_image::{ImageId, Reference};
 
 use super::push;
 use crate::args::build::{Build, PROGRESS};
-use crate::context::{self, Node, current_binary};
+use crate::commands::container::request::resolve_security_options;
+use crate::context::{self, Node};
+use crate::failure::Failure;
+use crate::format::build::BuildDisplay;
 use crate::format::{human, output};
 use crate::parse::{build as parse, env};
 
 /// The environment variable equivalent of `--progress`.
 const PROGRESS_VARIABLE: &str = "BUILDKIT_PROGRESS";
+/// How often the progress display is redrawn.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an interrupted build gets to remove its files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The exit code after Ctrl+C.
+const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// Implements `skep build`.
 pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
+    build_with_variables(node, args, &env::read_process_variable).map(|_| 0)
+}
+
+/// Builds an image, with the secrets from `variables`. Returns its ID if it is in the local store.
+pub(crate) fn build_with_variables(
+    node: &Node,
+    args: &Build,
+    variables: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<ImageId>> {
+    ensure!(!args.context.is_empty(), "the build context is empty: name a directory, such as .");
     args.content_trust.warn_if_flag_set();
     let progress_mode = resolve_progress_mode(&args.progress, env::read_process_variable(PROGRESS_VARIABLE))?;
     let quiet = args.quiet || progress_mode == "quiet";
@@ -29,19 +55,19 @@ pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
     }
     let request = BuildImage {
         context: args.context.clone(),
-        options: common_builder_options(args),
+        options: common_builder_options(args)?,
         tags: tags.clone(),
         pull: args.pull,
         no_cache: args.no_cache,
         squash: args.squash,
         quiet,
         logins: None,
-        runtime: Some(current_binary()?),
     };
+    let secrets = read_secrets(args, variables)?;
     let build_result = match buildkit::daemon_from_environment() {
-        Some(server) => buildkit::build_with_buildkit(node, args, &progress_mode, &server, request)?,
+        Some(server) => buildkit::build_with_buildkit(node, args, &progress_mode, &server, request, secrets)?,
         None => BuildResult {
-            image: Some(build_with_buildah(node, args, &progress_mode, request)?),
+            image: Some(build_locally(node, args, &progress_mode, request, secrets)?),
             ..BuildResult::default()
         },
     };
@@ -62,7 +88,55 @@ pub(crate) fn build_image(node: &Node, args: &Build) -> Result<i32> {
     if let Some(path) = &args.metadata_file {
         std::fs::write(path, format!("{build_metadata:#}")).with_context(|| format!("cannot write {path}"))?;
     }
-    Ok(0)
+    Ok(build_result.image)
+}
+
+fn read_secrets(args: &Build, variables: &dyn Fn(&str) -> Option<String>) -> Result<BTreeMap<String, BuildSecret>> {
+    let mut secrets = BTreeMap::new();
+    for text in &args.secret {
+        match parse::parse_build_secret(text, variables).map_err(|error| anyhow!(error))? {
+            (id, Some(BuildSecret::File(path))) if !path.exists() => {
+                bail!("the file of secret {id} does not exist: {}", path.display())
+            }
+            (id, Some(secret)) => _ = secrets.insert(id, secret),
+            (id, None) => eprintln!("WARNING: the build has no secret {id}, because its variable is not set"),
+        }
+    }
+    Ok(secrets)
+}
+
+fn read_ssh_agents(args: &Build) -> Result<Vec<(String, PathBuf)>> {
+    args.ssh
+        .iter()
+        .map(|text| parse::parse_ssh_agent(text, env::read_process_variable).map_err(|error| anyhow!(error)))
+        .collect()
+}
+
+/// Runs a build and shows its progress, until it ends or the user interrupts it.
+fn run_with_progress<T>(
+    progress_mode: &str,
+    is_quiet: bool,
+    build: impl AsyncFnOnce(Arc<BuildDisplay>, CancellationToken) -> Result<T>,
+) -> Result<T> {
+    let display = Arc::new(BuildDisplay::new(if is_quiet { "quiet" } else { progress_mode })?);
+    let cancellation = CancellationToken::new();
+    let build_result = context::block_on(async {
+        let mut build_future = pin!(build(display.clone(), cancellation.clone()));
+        let mut interrupt_signal = pin!(tokio::signal::ctrl_c());
+        loop {
+            // Cancel safe: the first two futures are pinned and resume.
+            tokio::select! {
+                build_result = &mut build_future => return build_result,
+                _ = &mut interrupt_signal => break,
+                () = tokio::time::sleep(REFRESH_INTERVAL) => display.refresh(),
+            }
+        }
+        cancellation.cancel();
+        tokio::time::timeout(CLEANUP_TIMEOUT, build_future).await.ok();
+        Err(Failure { message: "the build was canceled".to_owned(), code: INTERRUPTED_EXIT_CODE }.into())
+    });
+    display.finish();
+    build_result
 }
 
 /// The progress mode: from the flag, or else from the environment variable.
@@ -116,11 +190,16 @@ fn report_and_push(node: &Node, args: &Build, id: ImageId, tags: &[Reference], q
     }))
 }
 
-fn build_with_buildah(node: &Node, args: &Build, progress_mode: &str, mut request: BuildImage) -> Result<ImageId> {
+fn build_locally(
+    node: &Node,
+    args: &Build,
+    progress_mode: &str,
+    mut request: BuildImage,
+    secrets: BTreeMap<String, BuildSecret>,
+) -> Result<ImageId> {
     let is_enabled = |text: &Option<String>| text.as_deref().and_then(parse::parse_attestation_flag).is_some();
     for (name, is_set) in [
         ("output", args.output.is_some()),
-        ("progress=rawjson", progress_mode == "rawjson"),
         ("provenance", is_enabled(&args.provenance)),
         ("sbom", is_enabled(&args.sbom)),
     ] {
@@ -142,29 +221,32 @@ fn build_with_buildah(node: &Node, args: &Build, progress_mode: &str, mut reques
             request.options.extend(repositories.into_iter().map(|repository| (name.to_owned(), repository)));
         }
     }
-    // buildah itself reads the files and environment variables that `--secret` and `--ssh` name.
-    for (name, values) in [("secret", &args.secret), ("ssh", &args.ssh)] {
-        request.options.extend(values.iter().map(|value| (name.to_owned(), value.clone())));
-    }
-    let environment = context::registry_environment();
-    // buildah does not run if the named credentials file is missing, so supply an empty one.
-    let empty_credentials = environment.names_missing_credentials().then(|| "{}".to_owned());
-    request.logins =
-        request.credentials_from_helpers(&CredentialFiles::for_environment(&environment))?.or(empty_credentials);
-    let output = if request.quiet { Stdio::null() } else { Stdio::inherit() };
-    let streams = BuildStreams { input: Stdio::inherit(), output, errors: Stdio::inherit(), wanted: None };
-    Ok(node.engine().build_image(&request, streams)?)
+    let split_paths = |paths: PathBuf| paths.to_string_lossy().split(',').map(PathBuf::from).collect();
+    let agents = read_ssh_agents(args)?.into_iter().map(|(id, paths)| (id, split_paths(paths))).collect();
+    let (engine, registries) = (node.engine().clone(), context::registry_options()?);
+    run_with_progress(progress_mode, request.quiet, async move |display, cancellation| {
+        let async_runtime = tokio::runtime::Handle::current();
+        let build = move || {
+            let (input, progress) = (&mut std::io::stdin(), &|update| display.record_update(update));
+            engine.build_image(
+                &request,
+                BuildAccess { input, secrets, agents, registries, progress, cancellation, async_runtime },
+            )
+        };
+        Ok(run_blocking_or_unwind(build).await?)
+    })
 }
 
-/// The flags that buildah and BuildKit both accept under the same names.
-fn common_builder_options(args: &Build) -> Vec<(String, String)> {
+/// The flags that both builders read under the same names.
+fn common_builder_options(args: &Build) -> Result<Vec<(String, String)>> {
+    let security_options = resolve_security_options(&args.security_opt)?;
     let arguments = env::resolve_bare_variables(&args.build_arg, env::read_process_variable);
     let repeated_options = [
         ("add-host", &args.add_host),
         ("build-arg", &arguments),
         ("build-context", &args.build_context),
         ("label", &args.label),
-        ("security-opt", &args.security_opt),
+        ("security-opt", &security_options),
         ("ulimit", &args.ulimit),
     ];
     let network = Some(args.network.clone()).filter(|network| network != "default");
@@ -186,7 +268,7 @@ fn common_builder_options(args: &Build) -> Vec<(String, String)> {
     let repeated_options =
         repeated_options.into_iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
     let single_options = single_options.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
-    repeated_options.chain(single_options).map(|(name, value)| (name.to_owned(), value.clone())).collect()
+    Ok(repeated_options.chain(single_options).map(|(name, value)| (name.to_owned(), value.clone())).collect())
 }
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ fn build_on_this_node(node: &Node, project: &Project, quiet: bool) -> Result<Vec
     let (client, manager) = UnixStream::pair().context("cannot create a socket pair")?;
     thread::scope(|scope| {
         // Ignore send errors: the image stream breaks only if the receiving side fails, and that side reports the cause.
-        let send_images = || images::serve(client, Source::Project(project), Some(&skep_command)).ok();
+        let send_images = || images::serve(client, Source::ProjectOnManager(project), Some(&skep_command)).ok();
         thread::Builder::new().spawn_scoped(scope, send_images).context("cannot start a thread")?;
         receive_images(node, manager, quiet)
     })

@@ -9,6 +9,7 @@
 #![allow(clippy::print_stdout, reason = "this is a program for people")]
 
 mod api;
+mod builds;
 mod calls;
 mod chart;
 mod churn;
@@ -47,11 +48,12 @@ use contender::Contender;
 type Part = (&'static str, fn(usize) -> Result<()>, usize);
 
 /// The benchmarks that can be run individually: name, function and default number of rounds.
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 21] = [
     ("containers", containers::measure, 15),
     ("calls", calls::measure, 5),
     ("compose", compose::measure, 5),
     ("images", images::measure, 5),
+    ("builds", builds::measure, 5),
     ("peers", peers::measure, 5),
     ("failures", failures::measure, 20),
     ("writes", writes::measure, 3),

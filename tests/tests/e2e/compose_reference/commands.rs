@@ -39,10 +39,11 @@ pub(super) const PROJECT_OPTIONS: &[&str] = &[
     "--ansi always",
     "--progress quiet",
     "--progress plain",
+    "--compatibility --parallel 2",
 ];
 
 /// The flags that Docker Compose lacks or uses for something else, and which therefore cannot be compared.
-pub(super) const OWN_FLAGS: &[&str] = &["cp --quiet", "exec --env-file", "ls -f", "run --env-file", "up -t"];
+pub(super) const OWN_FLAGS: &[&str] = &["cp --quiet", "exec --env-file", "ls -f", "run --env-file"];
 
 /// Runs the command in a directory without Compose files.
 pub(super) const BY_NAME: &str = "--project-name shop";
@@ -52,18 +53,23 @@ pub(super) const USAGES: &[Usage] = &[
     usage(14, "up --detach", &[
         "--build", "--force-recreate", "--no-build", "--no-recreate", "--pull always", "--pull never", "--quiet-pull", "--remove-orphans",
         "--scale @=2", "--scale @=0", "--no-deps", "--no-start", "--renew-anon-volumes", "--timeout 20", "--wait",
-        "--wait --wait-timeout 50",
+        "--wait --wait-timeout 50", "--always-recreate-deps", "--quiet-build", "--yes",
     ], SERVICES),
-    usage(2, "up", &["--no-color", "--no-log-prefix", "--timestamps", "--no-deps"], SERVICES),
+    usage(2, "up", &[
+        "--no-color", "--no-log-prefix", "--timestamps", "--no-deps", "--attach-dependencies", "--no-attach @", "--menu",
+    ], SERVICES),
+    usage(0, "up --attach @", &[], &[""]),
     usage(2, "up --no-color", &["--abort-on-container-exit", "--abort-on-container-failure", "--exit-code-from test"], &["test"]),
     usage(2, "create", &[
         "--build", "--force-recreate", "--no-build", "--no-recreate", "--pull always", "--quiet-pull", "--remove-orphans", "--scale @=2",
+        "--yes",
     ], SERVICES),
     usage(4, "down", &["--volumes", "--remove-orphans", "--rmi local", "--rmi all", "--timeout 20"], SERVICES),
     usage(2, "scale", &["--no-deps"], &["@=3", "@=1", "@=0 @=2"]),
-    usage(2, "start", &[], SERVICES),
+    usage(2, "start", &["--wait", "--wait --wait-timeout 50"], SERVICES),
+    usage(0, "wait", &["--down-project"], &["test"]),
     usage(2, "stop", &["--timeout 2"], SERVICES),
-    usage(2, "restart", &["--timeout 2"], SERVICES),
+    usage(2, "restart", &["--timeout 2", "--no-deps"], SERVICES),
     usage(1, "pause", &[], SERVICES),
     usage(1, "unpause", &[], SERVICES),
     usage(1, "kill", &["--remove-orphans", "--signal SIGTERM"], SERVICES),
@@ -71,23 +77,32 @@ pub(super) const USAGES: &[Usage] = &[
     usage(3, "run", &[
         "--build", "--detach", "--entrypoint env", "--env TEXT=flag", "--env NOTE", "--interactive", "--interactive=false",
         "--name job", "--no-deps", "--no-tty", "--tty", "--publish 127.0.0.1:8081:80", "--rm", "--service-ports", "--user 7",
-        "--volume ./context:/context", "--workdir /etc",
+        "--volume ./context:/context", "--workdir /etc", "--cap-add NET_ADMIN", "--cap-drop CHOWN", "--env-from-file other.env",
+        "--label a=b", "--pull always", "--quiet", "--quiet-build", "--quiet-pull", "--remove-orphans", "--use-aliases",
     ], PROBE),
     usage(1, "run --rm", &["--no-deps"], &["test", "@ no-such-program"]),
     usage(1, "exec", &[
         "--detach", "--env TEXT=flag", "--index 1", "--index 2", "--interactive --tty", "--no-tty", "--privileged",
         "--user 7", "--workdir /etc",
     ], PROBE),
-    usage(1, "cp", &["--archive", "--follow-link", "--index 1", "--index 2"], &["other.env @:/anonymous/", "@:/etc/passwd ."]),
-    usage(1, "build", &["--build-arg NOTE=flag", "--no-cache", "--progress plain", "--pull", "--push", "--quiet"], SERVICES),
-    usage(1, "pull", &["--ignore-buildable", "--ignore-pull-failures", "--quiet"], SERVICES),
+    usage(1, "cp", &["--all", "--archive", "--follow-link", "--index 1", "--index 2"], &["other.env @:/anonymous/", "@:/etc/passwd ."]),
+    usage(1, "build", &[
+        "--build-arg NOTE=flag", "--no-cache", "--progress plain", "--pull", "--push", "--quiet", "--memory 1g", "--ssh default",
+        "--with-dependencies",
+    ], SERVICES),
+    usage(1, "pull", &["--ignore-buildable", "--ignore-pull-failures", "--quiet", "--include-deps", "--policy missing"], SERVICES),
     usage(1, "push", &["--ignore-push-failures", "--include-deps", "--quiet"], SERVICES),
-    usage(1, "ps", &["--all", "--format {{.Service}}:{{.State}}", "--no-trunc", "--quiet", "--services"], SERVICES),
+    usage(1, "ps", &[
+        "--all", "--format {{.Service}}:{{.State}}", "--no-trunc", "--quiet", "--services", "--services --filter status=running",
+        "--services --status exited", "--orphans",
+    ], SERVICES),
+    usage(0, "logs --index 1", &[], &["@"]),
     usage(1, "logs", &[
         "--follow", "--no-color", "--no-log-prefix", "--timestamps", "--since 1h", "--tail 1", "--until 1h",
     ], SERVICES),
     usage(1, "config", &[
-        "--format json", "--images", "--no-interpolate", "--quiet", "--services",
+        "--format json", "--images", "--no-interpolate", "--quiet", "--services", "--networks", "--profiles", "--volumes",
+        "--output resolved.yaml",
     ], SERVICES),
     usage(0, "config --hash *", &[], &[""]),
     usage(1, "images", &["--format json", "--quiet"], SERVICES),

@@ -18,7 +18,6 @@ const RELEASED_FORMATS: &[(&str, usize)] = &[
 
 /// Output of other programs, which have no other way to report it.
 const OTHER_PROGRAMS: &[(&str, usize)] = &[
-    ("cli/api/src/system/build.rs", 2),
     ("cli/client/src/credentials.rs", 1),
     ("cli/engine/src/firewall/firewalld.rs", 1),
     ("cli/engine/src/firewall/ufw.rs", 2),

@@ -63,7 +63,7 @@ fn subprocesses_are_spawned_only_in_listed_source_files() {
             "cli/engine/src/swarm/start.rs",
             "cli/worker/src/{executor/upgrade/,proxy/process.rs,volume_data/repository.rs}",
             "runtime/src/docker_paths/",
-            // buildah, gpgv, and the commands of firewalld, ufw and iptables.
+            // git, ssh-agent, ssh-add, gpgv, and the commands of firewalld, ufw and iptables.
             "cli/engine/src/{images/build/,release/signature.rs,firewall/tool.rs}",
             // Credential helpers.
             "{image/src/auth/helper,cli/client/src/credentials}.rs",

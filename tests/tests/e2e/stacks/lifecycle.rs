@@ -272,7 +272,8 @@ fn container_that_waits_for_its_restart_is_neither_healthy_nor_running() {
   app: {{{IDLE}, depends_on: {{db: {{condition: service_healthy}}}}}}"
     );
     let project = Project::written(&lab, "crashed", &text);
-    project.line("compose up -d db plain");
+    project.line("compose create db plain");
+    project.line("start crashed-db-1 crashed-plain-1");
     // A command may fall into one of the short runs.
     for (line, expected) in [
         ("inspect -f {{.State.Status}},{{.State.Health.Status}} crashed-db-1", "restarting,unhealthy"),

@@ -1,164 +1,192 @@
 //! Turns every kind of build context into a directory, and reads its Dockerfile and ignore file.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Cursor, Read, Seek};
+use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
-use serde_json::Value;
-use skep_buildkit::dockerfile::Dockerfile;
+use skep_builder::patterns::Patterns;
+use skep_builder::{Context, NamedContext, USE_BUILDKIT, context_name, is_git_url};
 use skep_common::compression::{Compression, is_plain_tar, read_prefix};
+use skep_common::id_map::in_user_namespace;
 use skep_common::input::{self, FILE_BYTES_MAX, NotText};
 
-use super::{BuildDir, BuildImage, ignore_file};
+use super::BuildHost;
+use super::git::{self, GitAccess};
 use crate::error::{Error, Result};
 use crate::images::{decompress_archive, require_complete_archive};
 
 const STDIN: &str = "-";
 const DEFAULT_NAMES: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
-const URL_PREFIXES: [&str; 5] = ["http://", "https://", "git://", "git@", "github.com/"];
 
-/// The input of a build.
-#[derive(Debug, Default)]
-pub(super) struct Context {
-    pub(super) directory: PathBuf,
-    pub(super) dockerfile: Vec<u8>,
-    pub(super) ignore_patterns: String,
+/// The directory of a context.
+struct Directory {
+    path: PathBuf,
+    /// Whether it came from elsewhere. Its Dockerfile and ignore file then cannot be other files of the host.
+    is_foreign: bool,
 }
 
-/// Where a Dockerfile is.
-enum Source<'a> {
-    /// The value of `--file`, if any.
-    File(Option<&'a str>),
-    Text(Vec<u8>),
+/// What a URL or standard input has provided.
+enum Received {
+    Directory(Directory),
+    Dockerfile(Vec<u8>),
 }
 
-impl BuildDir {
-    /// Reads the context that the request names: a directory, a URL, or `-` for an archive or a Dockerfile in `input`.
-    pub(super) fn locate_context(&self, request: &BuildImage, input: Stdio) -> Result<Context> {
-        let is_url =
-            |text: &str| URL_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) && !Path::new(text).exists();
-        let file = request.values("file").next();
-        if request.context == STDIN {
-            return self.context_from_input(self.spool(input)?, file);
-        }
-        let source = match file {
-            Some(STDIN) => Source::Text(read_dockerfile(self.spool(input)?)?),
-            Some(url) if is_url(url) => {
-                Source::Text(Context::read(self.download(url, "file")?, Source::File(None), true)?.dockerfile)
+impl BuildHost<'_> {
+    /// Reads the context that the request names. Also returns the Dockerfile's name and text.
+    pub(super) fn locate_context(&self, input: &mut dyn Read) -> Result<(Context, String, String)> {
+        let file = self.request.values("file").last();
+        let received = match self.request.context.as_str() {
+            "" => Received::Directory(unpack(input, self.workspace.create_directory()?)?),
+            STDIN if file == Some(STDIN) => {
+                return Err(Error::bad_argument("can't use stdin for both build context and dockerfile"));
             }
-            file => Source::File(file),
+            STDIN => self.receive(require_complete_archive(&mut *input).map_err(Error::Pipe)?)?,
+            location => {
+                let argument = self.request.build_argument("BUILDKIT_CONTEXT_KEEP_GIT_DIR");
+                self.fetch(location, matches!(argument, Some("1" | "true")))?
+            }
         };
-        match request.context.as_str() {
-            url if is_url(url) => Context::read(self.download(url, "context")?, source, true),
-            path if Path::new(path).is_dir() => Context::read(path.into(), source, false),
-            path => Err(Error::bad_argument(format!("unable to prepare context: path {path:?} not found"))),
+        let (directory, text) = match (received, file) {
+            (Received::Dockerfile(text), None) => {
+                (unpack(&mut io::empty(), self.workspace.create_directory()?)?, Some(text))
+            }
+            (Received::Dockerfile(_), Some(_)) => {
+                return Err(Error::bad_argument("both the context and --file provide a Dockerfile: use only one"));
+            }
+            (Received::Directory(directory), Some(STDIN)) => (directory, Some(read_dockerfile(input)?)),
+            (Received::Directory(directory), Some(url)) if is_http(url) => {
+                (directory, Some(read_dockerfile(self.open_url(url)?)?))
+            }
+            (Received::Directory(directory), _) => (directory, None),
+        };
+        let (path, bytes) = match text {
+            Some(text) => (None, text),
+            None => directory.read_dockerfile(file).map(|(path, bytes)| (Some(path), bytes))?,
+        };
+        let name =
+            file.filter(|file| *file != STDIN).map(Path::new).or_else(|| path.as_deref()?.file_name().map(Path::new));
+        let name = name.unwrap_or(Path::new(DEFAULT_NAMES[0])).display().to_string();
+        Ok((directory.into_context(path.as_deref())?, name, decode_dockerfile(&bytes)?))
+    }
+
+    /// Reads the values of `--build-context`.
+    pub(super) fn named_contexts(&self) -> Result<BTreeMap<String, NamedContext>> {
+        let read = |text: &str| {
+            let invalid = || Error::bad_argument(format!("invalid context value: {text}, expected key=value"));
+            let (name, location) = text.split_once('=').ok_or_else(invalid)?;
+            let context = match location.split_once("://") {
+                Some(("docker-image", image)) => NamedContext::Image(image.to_owned()),
+                Some(("oci-layout", _)) => {
+                    return Err(Error::bad_argument(format!(
+                        "skep does not support oci-layout contexts: {USE_BUILDKIT}"
+                    )));
+                }
+                // As in BuildKit, a named repository keeps its `.git`.
+                _ => match self
+                    .fetch(location, true)
+                    .map_err(|error| error.because(format!("failed to get build context {name}")))?
+                {
+                    Received::Directory(directory) => NamedContext::Files(directory.into_context(None)?),
+                    Received::Dockerfile(_) => {
+                        return Err(Error::bad_argument(format!("the context {name} is not an archive")));
+                    }
+                },
+            };
+            Ok((context_name(name), context))
+        };
+        self.request.values("build-context").map(read).collect()
+    }
+
+    fn fetch(&self, location: &str, keeps_git_dir: bool) -> Result<Received> {
+        if Path::new(location).is_dir() {
+            return Ok(Received::Directory(Directory { path: location.into(), is_foreign: false }));
         }
+        let url = match location {
+            _ if location.starts_with("github.com/") => format!("https://{location}"),
+            _ if is_git_url(location) => location.to_owned(),
+            _ if is_http(location) => return self.receive(self.open_url(location)?),
+            _ => return Err(Error::bad_argument(format!("unable to prepare context: path {location:?} not found"))),
+        };
+        let directory = self.workspace.create_directory()?;
+        let (path, _) = self.block_on(git::check_out(&url, keeps_git_dir, &directory, GitAccess::User))?;
+        Ok(Received::Directory(Directory { path, is_foreign: true }))
     }
 
-    /// Unpacks a context that contains its Dockerfile.
-    pub(super) fn unpack_context(&self, archive: &mut dyn Read, file: Option<&str>) -> Result<Context> {
-        Context::read(self.unpack(archive, "context")?, Source::File(file), true)
+    fn open_url(&self, url: &str) -> Result<File> {
+        let path = self.workspace.create_directory()?.join("download");
+        self.download_to(url, File::create(&path).map_err(Error::file("create", &path))?)?;
+        File::open(&path).map_err(Error::file("open", &path))
     }
 
-    fn context_from_input(&self, mut input: File, file: Option<&str>) -> Result<Context> {
+    /// Reads an archive or a Dockerfile, as the first bytes tell.
+    fn receive(&self, mut input: impl Read) -> Result<Received> {
         let prefix = read_prefix(&mut input).map_err(Error::Pipe)?;
         let is_archive = is_plain_tar(&prefix) || Compression::detect(&prefix).is_some();
-        let mut input = require_complete_archive(Cursor::new(prefix).chain(input)).map_err(Error::Pipe)?;
-        match (is_archive, file) {
-            (true, file) => self.unpack_context(&mut input, file),
-            (false, None) => {
-                Context::read(self.unpack(&mut io::empty(), "context")?, Source::Text(read_dockerfile(input)?), true)
-            }
-            (false, Some(_)) => Err(Error::bad_argument("both stdin and --file provide a Dockerfile: use only one")),
+        let mut input = Cursor::new(prefix).chain(input);
+        match is_archive {
+            true => unpack(&mut input, self.workspace.create_directory()?).map(Received::Directory),
+            false => read_dockerfile(input).map(Received::Dockerfile),
         }
-    }
-
-    /// Copies the input to a file. Only a child process can read a `Stdio`.
-    fn spool(&self, input: Stdio) -> Result<File> {
-        let mut file =
-            tempfile::tempfile_in(&self.directory).map_err(Error::file("create a file in", &self.directory))?;
-        let status = Command::new("cat").stdin(input).stdout(file.try_clone().map_err(Error::Pipe)?).status();
-        if !status.map_err(Error::file("run", Path::new("cat")))?.success() {
-            return Err(Error::bad_argument("cannot read the build's standard input"));
-        }
-        file.rewind().map_err(Error::Pipe)?;
-        Ok(file)
-    }
-
-    /// Lets buildah fetch a Git repository, an archive or a Dockerfile into the only layer of an image, and unpacks that.
-    fn download(&self, url: &str, name: &str) -> Result<PathBuf> {
-        // As in BuildKit, a repository's history is not part of the context.
-        let is_git = !url.starts_with("http") || url.ends_with(".git") || url.contains(".git#");
-        let context = Context { ignore_patterns: if is_git { ".git" } else { "" }.to_owned(), ..Context::default() };
-        let mut build = self.build_command("FROM scratch\nCOPY . /\n", &context)?;
-        self.run("download of the build context", build.args(["--no-cache", "--quiet", "--", url]), false)?;
-        let (id, image) = (self.built_image_id()?, self.directory.join(format!("{name}-image")));
-        let mut push = self.buildah_command();
-        push.args(["push", "--quiet", "--disable-compression", &id]).arg(format!("dir:{}", image.display()));
-        self.run("export of the build context", &mut push, false)?;
-        self.run("removal of the build context", self.buildah_command().args(["rmi", &id]), false)?;
-        let open = |name: &str| File::open(image.join(name)).map_err(Error::file("open", &image.join(name)));
-        let manifest: Value = serde_json::from_reader(open("manifest.json")?).unwrap_or_default();
-        let layer = manifest["layers"][0]["digest"].as_str().unwrap_or_default().trim_start_matches("sha256:");
-        self.unpack(&mut open(layer)?, name)
-    }
-
-    fn unpack(&self, archive: &mut dyn Read, name: &str) -> Result<PathBuf> {
-        let context = self.directory.join(name);
-        fs::create_dir(&context).map_err(Error::file("create", &context))?;
-        let context = fs::canonicalize(&context).map_err(Error::file("find", &context))?;
-        let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the build context: {error}"));
-        let mut files = decompress_archive(&mut *archive).map_err(read_error)?;
-        skep_runtime::unpack_to_host_path(&context.display().to_string(), true, &mut files).map_err(read_error)?;
-        // A compressed context's checksum follows its last file.
-        io::copy(&mut files, &mut io::sink()).map_err(read_error)?;
-        drop(files);
-        // Drain the request body: a client disconnect is not detected while part of it is unread.
-        io::copy(archive, &mut io::sink()).map_err(read_error)?;
-        Ok(context)
     }
 }
 
-impl Context {
-    /// Reads the Dockerfile and the ignore file. In a context that came from elsewhere, they cannot be other files of the host.
-    fn read(directory: PathBuf, source: Source<'_>, is_foreign: bool) -> Result<Self> {
-        let is_usable = |path: &PathBuf| match is_foreign {
-            true => fs::canonicalize(path).is_ok_and(|path| path.starts_with(&directory) && path.is_file()),
+fn is_http(text: &str) -> bool {
+    text.starts_with("http://") || text.starts_with("https://")
+}
+
+/// Unpacks a plain or compressed archive into an empty directory.
+fn unpack(archive: &mut dyn Read, directory: PathBuf) -> Result<Directory> {
+    let path = fs::canonicalize(&directory).map_err(Error::file("find", &directory))?;
+    let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the build context: {error}"));
+    let mut files = decompress_archive(&mut *archive).map_err(read_error)?;
+    // The files of a context belong to root in the image, and a rootless user could not give them the archive's owners.
+    skep_runtime::unpack_to_host_path(&path.display().to_string(), !in_user_namespace(), &mut files)
+        .map_err(read_error)?;
+    // A compressed context's checksum follows its last file.
+    io::copy(&mut files, &mut io::sink()).map_err(read_error)?;
+    drop(files);
+    // Drain the request body: a client disconnect is not detected while part of it is unread.
+    io::copy(archive, &mut io::sink()).map_err(read_error)?;
+    Ok(Directory { path, is_foreign: true })
+}
+
+impl Directory {
+    fn may_read(&self, path: &Path) -> bool {
+        match self.is_foreign {
+            true => fs::canonicalize(path).is_ok_and(|path| path.starts_with(&self.path) && path.is_file()),
             false => path.exists() && !path.is_dir(),
-        };
-        let read = |path: &Path| input::read_file(path).map_err(Error::file("read", path));
-        let mut ignore_files = vec![directory.join(".dockerignore"), directory.join(".containerignore")];
-        let dockerfile = match source {
-            Source::Text(text) => text,
-            Source::File(file) => {
-                let candidates = match file {
-                    Some(file) => vec![PathBuf::from(file), directory.join(file)],
-                    None => DEFAULT_NAMES.map(|name| directory.join(name)).into(),
-                };
-                let name = file.unwrap_or(DEFAULT_NAMES[0]);
-                let path = candidates.into_iter().find(is_usable);
-                let path =
-                    path.ok_or_else(|| Error::bad_argument(format!("Cannot locate specified Dockerfile: {name}")))?;
-                ignore_files.insert(0, path.with_added_extension("dockerignore"));
-                ignore_files.insert(2, path.with_added_extension("containerignore"));
-                read(&path)?
-            }
-        };
-        let patterns =
-            ignore_files.into_iter().find(is_usable).map(|path| read(&path)).transpose()?.unwrap_or_default();
-        let ignore_patterns = ignore_file::patterns_for_buildah(&directory, &input::decode_lossy(&patterns).0)?;
-        Ok(Self { directory, dockerfile, ignore_patterns })
+        }
     }
 
-    /// Parses the Dockerfile, of which only the comments may be in another encoding than UTF-8.
-    pub(super) fn parse_dockerfile(&self) -> Result<Dockerfile> {
-        let (text, has_bad_bytes) = input::decode_lossy(&self.dockerfile);
-        let is_damaged = |line: &str| line.contains(char::REPLACEMENT_CHARACTER) && !line.trim_start().starts_with('#');
-        if has_bad_bytes && text.lines().any(is_damaged) {
-            return Err(Error::bad_argument(format!("cannot read the Dockerfile: {NotText}")));
+    /// Finds and reads the Dockerfile. `file` is the value of `--file`.
+    fn read_dockerfile(&self, file: Option<&str>) -> Result<(PathBuf, Vec<u8>)> {
+        let candidates = match file {
+            Some(file) => vec![PathBuf::from(file), self.path.join(file)],
+            None => DEFAULT_NAMES.map(|name| self.path.join(name)).into(),
+        };
+        let missing =
+            || Error::bad_argument(format!("Cannot locate specified Dockerfile: {}", file.unwrap_or(DEFAULT_NAMES[0])));
+        let path = candidates.into_iter().find(|path| self.may_read(path)).ok_or_else(missing)?;
+        let bytes = input::read_file(&path).map_err(Error::file("read", &path))?;
+        Ok((path, bytes))
+    }
+
+    /// Reads the ignore file. One that is named after the Dockerfile takes precedence.
+    fn into_context(self, dockerfile: Option<&Path>) -> Result<Context> {
+        let candidates = ["dockerignore", "containerignore"].into_iter().flat_map(|extension| {
+            dockerfile
+                .map(|path| path.with_added_extension(extension))
+                .into_iter()
+                .chain([self.path.join(format!(".{extension}"))])
+        });
+        let mut ignored = Patterns::default();
+        if let Some(path) = candidates.into_iter().find(|path| self.may_read(path)) {
+            let text = input::read_text_lossy(&path).map_err(Error::file("read", &path))?;
+            ignored = Patterns::of_ignore_file(&text)
+                .map_err(|error| Error::bad_argument(format!("invalid pattern in {}: {error}", path.display())))?;
         }
-        Dockerfile::parse(&text).map_err(Error::bad_argument)
+        Ok(Context { directory: self.path, ignored: ignored.into() })
     }
 }
 
@@ -167,17 +195,50 @@ fn read_dockerfile(source: impl Read) -> Result<Vec<u8>> {
         .map_err(|error| Error::bad_argument(format!("cannot read the Dockerfile: {error}")))
 }
 
+/// Only the comments may be in another encoding than UTF-8.
+fn decode_dockerfile(bytes: &[u8]) -> Result<String> {
+    let (text, has_bad_bytes) = input::decode_lossy(bytes);
+    let is_damaged = |line: &str| line.contains(char::REPLACEMENT_CHARACTER) && !line.trim_start().starts_with('#');
+    if has_bad_bytes && text.lines().any(is_damaged) {
+        return Err(Error::bad_argument(format!("cannot read the Dockerfile: {NotText}")));
+    }
+    Ok(text.into_owned())
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
     #[test]
-    fn dockerfile_and_dockerignore_may_start_with_a_byte_order_mark() {
-        let directory = tempfile::tempdir().unwrap();
-        fs::write(directory.path().join("Dockerfile"), "\u{feff}FROM a\r\n").unwrap();
-        fs::write(directory.path().join(".dockerignore"), "\u{feff}a b\r\n").unwrap();
-        let context = Context::read(directory.path().into(), Source::File(None), false).unwrap();
-        assert_eq!((context.parse_dockerfile().unwrap().stages.len(), context.ignore_patterns.as_str()), (1, "a b"));
+    fn dockerfile_path_cannot_escape_uploaded_build_context() {
+        let (source, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(source.path().join("Dockerfile"), "FROM scratch").unwrap();
+        std::os::unix::fs::symlink("/etc/passwd", source.path().join("outside")).unwrap();
+        let mut archive = Vec::new();
+        skep_runtime::pack_host_path(&format!("{}/.", source.path().display()), false, &mut archive).unwrap();
+        fs::create_dir(data.path().join("context")).unwrap();
+        fs::write(data.path().join("neighbour"), "FROM scratch").unwrap();
+        let directory = unpack(&mut archive.as_slice(), data.path().join("context")).unwrap();
+        assert_eq!(directory.read_dockerfile(None).unwrap().1, b"FROM scratch");
+        assert_eq!(directory.read_dockerfile(Some("./Dockerfile")).unwrap().1, b"FROM scratch");
+        for file in ["outside", "/etc/passwd", "../neighbour", "none"] {
+            let refused = directory.read_dockerfile(Some(file)).unwrap_err().to_string();
+            assert_eq!(refused, format!("Cannot locate specified Dockerfile: {file}"));
+        }
+    }
+
+    #[test]
+    fn compressed_build_context_with_wrong_checksum_is_rejected() {
+        let (source, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(source.path().join("Dockerfile"), "FROM scratch").unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        skep_runtime::pack_host_path(&format!("{}/.", source.path().display()), false, &mut encoder).unwrap();
+        let mut archive = encoder.finish().unwrap();
+        unpack(&mut archive.as_slice(), data.path().to_owned()).unwrap();
+        let checksum_offset = archive.len() - 8;
+        archive[checksum_offset] ^= 1;
+        let error = unpack(&mut archive.as_slice(), data.path().to_owned()).map(drop).unwrap_err().to_string();
+        assert!(error.starts_with("cannot read the build context"), "{error}");
     }
 }

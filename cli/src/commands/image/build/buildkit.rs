@@ -1,19 +1,17 @@
 //! `build` with `BUILDKIT_HOST`: passes the flags and environment to the engine, and shows the build's progress.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
-use std::pin::pin;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
-use skep_engine::images::{BuildImage, BuildKit, BuildPlace, BuildResult, BuildSession, BuildTarget};
+use anyhow::{Context, Result, anyhow, bail};
+use skep_engine::images::{BuildImage, BuildKit, BuildPlace, BuildResult, BuildSecret, BuildSession, BuildTarget};
 
+use super::{read_ssh_agents, run_with_progress};
 use crate::args::build::Build;
 use crate::context::{self, Node};
-use crate::failure::Failure;
 use crate::format::archive;
-use crate::format::build::BuildDisplay;
 use crate::parse::{build as parse, env};
 
 /// The variable with the BuildKit address, which Docker uses too.
@@ -21,10 +19,6 @@ pub(super) const HOST_VARIABLE: &str = "BUILDKIT_HOST";
 /// The environment variables that correspond to `buildctl`'s `--tlsdir` and `--tlsservername`.
 const TLS_DIR_VARIABLE: &str = "BUILDKIT_TLSDIR";
 const TLS_SERVER_NAME_VARIABLE: &str = "BUILDKIT_TLSSERVERNAME";
-/// How often the progress display is redrawn.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// The exit code after Ctrl+C.
-const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// The BuildKit daemon that the environment configures, if any.
 pub(crate) fn daemon_from_environment() -> Option<BuildKit> {
@@ -43,6 +37,7 @@ pub(super) fn build_with_buildkit(
     progress_mode: &str,
     server: &BuildKit,
     mut request: BuildImage,
+    secrets: BTreeMap<String, BuildSecret>,
 ) -> Result<BuildResult> {
     let (mut output, destination) = resolve_exporter(args)?;
     for (name, text) in [("provenance", &args.provenance), ("sbom", &args.sbom)] {
@@ -53,7 +48,13 @@ pub(super) fn build_with_buildkit(
         request.options.push((name.to_owned(), attributes));
     }
     let run_build = |output, build_target| {
-        run_with_progress(node, progress_mode, server, request, create_build_session(args, output, build_target)?)
+        let session = create_build_session(args, secrets, output, build_target)?;
+        run_with_progress(progress_mode, request.quiet, async |display, cancellation| {
+            let on_update = |update| display.record_update(update);
+            // Dropping the build's future cancels it.
+            let build = node.engine().build_with_buildkit(server, request, session, &on_update);
+            Ok(cancellation.run_until_cancelled(build).await.context("the build was canceled")??)
+        })
     };
     let exporter_type = output.kind.clone();
     match (exporter_type.as_str(), destination) {
@@ -96,11 +97,14 @@ fn resolve_exporter(args: &Build) -> Result<(BuildPlace, Option<String>)> {
     Ok((output, destination))
 }
 
-fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -> Result<BuildSession> {
+fn create_build_session(
+    args: &Build,
+    secrets: BTreeMap<String, BuildSecret>,
+    output: BuildPlace,
+    target: BuildTarget,
+) -> Result<BuildSession> {
     let to_error = |error: String| anyhow!(error);
-    let secrets = args.secret.iter().map(|text| parse::parse_build_secret(text, env::read_process_variable));
-    let ssh_agents = args.ssh.iter().map(|text| parse::parse_ssh_agent(text, env::read_process_variable));
-    let ssh_agents: Vec<(String, PathBuf)> = ssh_agents.collect::<Result<_, _>>().map_err(to_error)?;
+    let ssh_agents = read_ssh_agents(args)?;
     for (_, socket) in &ssh_agents {
         if !socket.metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
             bail!("{} is not an ssh-agent socket: add the key to an agent with ssh-add", socket.display());
@@ -119,7 +123,7 @@ fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -
             "-" => Box::new(skep_engine::images::require_complete_archive(std::io::stdin())?),
             _ => Box::new(std::io::stdin()),
         },
-        secrets: secrets.collect::<Result<_, _>>().map_err(to_error)?,
+        secrets,
         agents: ssh_agents.into_iter().collect(),
         credentials: context::registry_options()?.credential_files,
         cache_from: parse_caches(&args.cache_from)?,
@@ -127,35 +131,6 @@ fn create_build_session(args: &Build, output: BuildPlace, target: BuildTarget) -
         output,
         target,
     })
-}
-
-/// Runs a build and shows its progress until it ends or the user interrupts it.
-fn run_with_progress(
-    node: &Node,
-    progress: &str,
-    server: &BuildKit,
-    request: BuildImage,
-    session: BuildSession,
-) -> Result<BuildResult> {
-    let progress = BuildDisplay::new(if request.quiet { "quiet" } else { progress })?;
-    let build_result = context::block_on(async {
-        let on_update = |update| progress.record_update(update);
-        let mut build_future = pin!(node.engine().build_with_buildkit(server, request, session, &on_update));
-        let mut interrupt_signal = pin!(tokio::signal::ctrl_c());
-        loop {
-            // Cancel safe: the first two futures are pinned and resume, and dropping the build cancels it.
-            tokio::select! {
-                build_result = &mut build_future => return Ok(build_result?),
-                _ = &mut interrupt_signal => {
-                    let message = "the build was canceled".to_owned();
-                    return Err(Failure { message, code: INTERRUPTED_EXIT_CODE }.into());
-                }
-                () = tokio::time::sleep(REFRESH_INTERVAL) => progress.refresh(),
-            }
-        }
-    });
-    progress.finish();
-    build_result
 }
 
 #[cfg(test)]

@@ -10,10 +10,10 @@ use skep_common::mount_point::normalised;
 const WILDCARDS: [char; 5] = ['*', '?', '[', ']', '\\'];
 
 /// A list of patterns; the last one that matches a path decides.
-#[derive(Debug, Default)]
-pub(crate) struct Patterns(Vec<Pattern>);
+#[derive(Debug, Clone, Default)]
+pub struct Patterns(Vec<Pattern>);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Pattern {
     expression: Regex,
     /// The literal prefix before the first wildcard.
@@ -26,13 +26,21 @@ impl Patterns {
     ///
     /// # Errors
     /// A pattern is invalid.
-    pub(crate) fn parse<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
+    pub fn parse<T: AsRef<str>>(patterns: &[T]) -> Result<Self, regex::Error> {
         let patterns = patterns.iter().map(|pattern| pattern.as_ref().trim()).filter(|pattern| !pattern.is_empty());
         patterns.map(Pattern::parse).collect::<Result<_, _>>().map(Self)
     }
 
+    /// Parses the text of an ignore file.
+    ///
+    /// # Errors
+    /// A pattern is invalid.
+    pub fn of_ignore_file(text: &str) -> Result<Self, regex::Error> {
+        Self::parse(&Vec::from_iter(text.lines().filter(|line| !line.starts_with('#'))))
+    }
+
     /// Whether the path or one of its parent directories matches.
-    pub(crate) fn matches(&self, path: &str) -> bool {
+    pub fn matches(&self, path: &str) -> bool {
         self.0.iter().fold(false, |is_matched, pattern| {
             match pattern.is_exception == is_matched && pattern.expression.is_match(path) {
                 true => !is_matched,
@@ -42,13 +50,13 @@ impl Patterns {
     }
 
     /// Whether something inside a directory may match although the directory does not.
-    pub(crate) fn may_match_below(&self, directory: &str) -> bool {
+    fn may_match_below(&self, directory: &str) -> bool {
         self.any_prefix_overlaps_directory(directory, false)
     }
 
     /// Returns whether a negated `.dockerignore` pattern (`!pattern`) could re-include a path under `directory`, even if the directory
     /// itself is excluded.
-    pub(crate) fn may_have_exception_below(&self, directory: &str) -> bool {
+    fn may_have_exception_below(&self, directory: &str) -> bool {
         self.any_prefix_overlaps_directory(directory, true)
     }
 
@@ -60,9 +68,31 @@ impl Patterns {
     }
 }
 
+/// Selects files by include and exclude patterns.
+#[derive(Debug, Default)]
+pub struct FileFilter {
+    /// Include patterns; `None` includes everything.
+    pub include: Option<Patterns>,
+    /// Exclude patterns.
+    pub left_out: Patterns,
+}
+
+impl FileFilter {
+    /// Whether the path is selected.
+    pub fn matches(&self, path: &str) -> bool {
+        self.include.as_ref().is_none_or(|include| include.matches(path)) && !self.left_out.matches(path)
+    }
+
+    /// Whether something inside a directory may be selected.
+    pub fn may_match_below(&self, directory: &str) -> bool {
+        self.include.as_ref().is_none_or(|include| include.matches(directory) || include.may_match_below(directory))
+            && (!self.left_out.matches(directory) || self.left_out.may_have_exception_below(directory))
+    }
+}
+
 impl Pattern {
     fn parse(text: &str) -> Result<Self, regex::Error> {
-        let (text, is_exception) = text.strip_prefix('!').map_or((text, false), |text| (text, true));
+        let (text, is_exception) = text.strip_prefix('!').map_or((text, false), |text| (text.trim(), true));
         let text = clean_path(text);
         let prefix = text.split(WILDCARDS).next().unwrap_or_default().to_owned();
         Ok(Self { expression: Regex::new(&to_regex(&text))?, prefix, is_exception })
@@ -70,12 +100,12 @@ impl Pattern {
 }
 
 /// Normalizes a path relative to the transfer root, removing `.`, `..` and repeated slashes.
-pub(crate) fn clean_path(path: &str) -> String {
+pub fn clean_path(path: &str) -> String {
     normalised(path).trim_start_matches('/').to_owned()
 }
 
 /// Whether a name contains wildcards.
-pub(crate) fn has_wildcards(name: &str) -> bool {
+pub fn has_wildcards(name: &str) -> bool {
     name.contains(WILDCARDS)
 }
 
@@ -112,7 +142,6 @@ fn parse_char_class(characters: &mut Peekable<Chars<'_>>) -> String {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
