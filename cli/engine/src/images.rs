@@ -309,13 +309,13 @@ impl Engine {
             && ["until", "label", "label!"].iter().all(|key| request.filters.values(key).is_empty());
         let matches_filters =
             |id: &ImageId| has_no_filters || all_images.iter().any(|image| image.id == *id && matches_filters(image));
-        let image_sizes: Vec<(String, u64)> =
-            all_images.iter().map(|image| (image.id.to_string(), image.size)).collect();
+        let layers = all_images.iter().flat_map(|image| &image.layers);
+        let layer_sizes: Vec<(String, u64)> = layers.map(|layer| (layer.diff_id.to_string(), layer.size)).collect();
         let removed =
             runtime.images().prune_matching_images(prune_all, &matches_filters, &|image| runtime.image_users(image))?;
         log_removal_events(&runtime, &all_images, &removed);
         let removed_size = |removed: &Removed| match removed {
-            Removed::Deleted(id) => image_sizes.iter().find(|(image_id, _)| image_id == id).map(|(_, size)| *size),
+            Removed::Deleted(id) => layer_sizes.iter().find(|(diff_id, _)| diff_id == id).map(|(_, size)| *size),
             Removed::Untagged(_) => None,
         };
         let space_reclaimed = removed.iter().filter_map(removed_size).sum();

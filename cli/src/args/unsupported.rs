@@ -17,6 +17,8 @@ pub(super) fn unsupported_flag_hint(path: &str, name: &str) -> Option<&'static s
         ("" | "container", "start", "--checkpoint" | "--checkpoint-dir") => CHECKPOINTS,
         ("", "images", "--tree") | ("image", "ls", "--tree") => "skep stores one platform for each image",
         ("" | "image" | "builder", "build", "--attest") => "use --provenance or --sbom",
+        ("" | "image" | "builder", "build", "--no-cache-filter") => "use --no-cache, or change an ARG of that stage",
+        ("" | "image" | "builder", "build", "--check" | "--call") => "skep does not lint Dockerfiles; use hadolint",
         ("" | "image" | "builder", "build", "--builder") => {
             "skep has no builder instances; set BUILDKIT_HOST to choose a BuildKit"
         }

@@ -221,7 +221,7 @@ fn build_refuses_what_only_buildkit_does_and_names_it() {
         ("FROM scratch AS a\nCOPY --from=b / /\nFROM a AS b\n", "circular dependency"),
         ("FROM scratch\nCOPY --from=7 / /\n", "invalid stage index 7"),
         ("ENV a=b\n", "must start with FROM"),
-        ("FROM none\n", "pull of none"),
+        ("FROM none\n", "manifest for none:latest not found"),
     ] {
         project.write("Dockerfile", dockerfile);
         project.build(&[]).fails_saying(1, &[reason]);
@@ -298,6 +298,8 @@ fn build_cache_mount_is_counted_and_pruned() {
         project.sh("cat /seen")
     };
     assert_eq!([seen(1), seen(2)], ["1", "1\n2"]);
+    // The cache or the second image has every layer of the first.
+    assert!(project.skep(&["image", "prune", "-f"]).ends_with("Total reclaimed space: 0B"));
     let usage = project.skep(&["system", "df", "--format", "{{.Type}} {{.Size}}"]);
     assert!(usage.ends_with("MB") && !usage.contains("Build Cache 0"), "{usage}");
     project.skep(&["builder", "prune", "-af"]);

@@ -22,7 +22,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 /// its database.
 const RESTART_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The same for `up --detach`, if a dependency has only just started. A database may need this long to create its files.
+/// The same for `up --detach`, if another service has only just started. A database may need this long to create its files.
 const DEPENDENCY_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A condition that one container has to meet. [`Condition::Started`] means that it stays up, and is healthy if it has a health check.
@@ -44,8 +44,8 @@ impl<'a> Requirement<'a> {
     }
 
     /// The container must not fail at once. Its health does not matter.
-    pub(super) fn survival(member: &'a Member, has_new_dependency: bool) -> Self {
-        let survival_timeout = Some(if has_new_dependency { DEPENDENCY_PATIENCE } else { RESTART_PATIENCE });
+    pub(super) fn survival(member: &'a Member, starts_with_others: bool) -> Self {
+        let survival_timeout = Some(if starts_with_others { DEPENDENCY_PATIENCE } else { RESTART_PATIENCE });
         Self { survival_timeout, ..Self::new(member, Condition::Started) }
     }
 
@@ -58,8 +58,9 @@ impl<'a> Requirement<'a> {
             self.was_met |= match state.status.as_str() {
                 _ if self.was_met => true,
                 "running" | "paused" => has_settled,
-                _ if state.exit_code == 0 => true,
                 "restarting" if elapsed < timeout => false,
+                "restarting" => return Err(format!("exited ({}) and keeps restarting", state.exit_code)),
+                _ if state.exit_code == 0 => true,
                 _ => return Err(format!("exited ({})", state.exit_code)),
             };
             return Ok(self.was_met);

@@ -6,42 +6,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
+use serde::{Deserialize, Serialize};
 use skep_common::files::{self, Durability, FileLock, make_directory};
 use skep_compose::{Project, is_valid_project_name, project_name_from_directory};
 
-use super::{ONE_OFF, PROJECT, SERVICE, VOLUME, WORKING_DIRECTORY};
+use super::{ONE_OFF, PROJECT, WORKING_DIRECTORY};
 use crate::containers::ListContainers;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::filters::Filters;
 
-/// A project that has containers or volumes.
-#[derive(Debug, Default)]
-struct Existing {
-    /// The directories that it is named after. Only containers from before the record can name more than one.
-    directories: BTreeSet<PathBuf>,
-    services: BTreeSet<String>,
-    /// By their keys in the Compose files.
-    volumes: BTreeSet<String>,
+/// The directory that a project belongs to.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Home {
+    /// The paths by which users have reached it. Whatever directory is at one of them is the project's, such as the next release.
+    paths: BTreeSet<PathBuf>,
+    identity: Option<Identity>,
 }
 
-impl Existing {
-    fn is_in(&self, directory: &Path) -> bool {
-        let real_path = fs::canonicalize(directory).ok();
-        self.directories
-            .iter()
-            .any(|own| own == directory || (real_path.is_some() && fs::canonicalize(own).ok() == real_path))
+/// An inode number and a birth time, which stay when a directory is moved. File systems reuse the number alone.
+type Identity = (u64, SystemTime);
+
+fn identity_of(directory: &Path) -> Option<Identity> {
+    let metadata = fs::metadata(directory).ok()?;
+    Some((metadata.ino(), metadata.created().ok()?))
+}
+
+impl Home {
+    fn paths_to(&self, directory: &Path) -> impl Iterator<Item = &PathBuf> {
+        let real_path = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let target = real_path(directory);
+        self.paths.iter().filter(move |path| real_path(path) == target)
     }
 
-    /// Its directory, if that is gone and the project's files account for everything that it has.
-    fn moved_from(&self, project: &Project) -> Option<&Path> {
-        let has_service = |key: &String| project.services.contains_key(key) || project.inactive.contains_key(key);
-        let is_same =
-            self.services.iter().all(has_service) && self.volumes.iter().all(|key| project.volumes.contains_key(key));
-        let is_gone = !self.directories.iter().any(|directory| directory.exists());
-        self.directories.first().filter(|_| is_same && is_gone).map(PathBuf::as_path)
+    fn is_at(&self, directory: &Path) -> bool {
+        self.paths_to(directory).next().is_some()
+    }
+
+    fn was_moved_to(&self, directory: &Path) -> bool {
+        self.identity.is_some() && self.identity == identity_of(directory)
     }
 }
 
@@ -49,20 +55,27 @@ impl Engine {
     /// The name of the project in this project's directory, for one that has no name of its own.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Conflict`] if the directory's name is that of another directory's project.
+    /// [`crate::ErrorKind::Conflict`] if the directory's name is that of another directory's project, or the directory was renamed.
     pub fn project_name_of_directory(&self, project: &Project) -> Result<String> {
-        let (existing, Project { name, directory, .. }) = (self.existing_projects()?, project);
-        let Some(namesake) = existing.get(name) else {
-            // A project that was started under the name of a symlink's target keeps that name, and so its data.
-            let is_link = fs::canonicalize(directory).is_ok_and(|target| target != *directory);
-            let adopted = existing.iter().find(|(_, other)| is_link && other.is_in(directory));
-            return Ok(adopted.map_or(name, |(other_name, _)| other_name).clone());
-        };
-        match namesake.directories.iter().find(|other| other.exists()).filter(|_| !namesake.is_in(directory)) {
-            Some(other) => Err(Error::conflict(format!(
-                "project {name} belongs to the directory {}: to run another project here, give it another name with `name:` in the \
-                 file; to work on that project, pass --project-name {name}",
-                other.display()
+        let (homes, Project { name, directory, .. }) = (self.homes_of_existing_projects()?, project);
+        if let Some(home) = homes.get(name) {
+            return match home.paths.first().filter(|_| !home.is_at(directory) && !home.was_moved_to(directory)) {
+                Some(other) => Err(Error::conflict(format!(
+                    "project {name} belongs to the directory {}: to run another project here, give it another name with `name:` in \
+                     the file; to work on that project and its data, pass --project-name {name}",
+                    other.display()
+                ))),
+                None => Ok(name.clone()),
+            };
+        }
+        // A symlink and its target have different names, but one project.
+        if let Some((own_name, _)) = homes.iter().find(|(_, home)| home.is_at(directory)) {
+            return Ok(own_name.clone());
+        }
+        match homes.iter().find(|(_, home)| home.was_moved_to(directory)) {
+            Some((old_name, _)) => Err(Error::conflict(format!(
+                "this directory had project {old_name} under another path: to keep its containers and data, add `name: {old_name}` to \
+                 the file; to start empty, pass --project-name {name} to `up` once"
             ))),
             None => Ok(name.clone()),
         }
@@ -71,56 +84,51 @@ impl Engine {
     /// Records the directory of a project whose containers are about to be created, if the project is named after it.
     ///
     /// # Errors
-    /// [`crate::ErrorKind::Conflict`] if the project is new, has no name of its own, and looks like one whose directory was renamed.
+    /// The record cannot be written.
     pub fn claim_project_directory(&self, project: &Project, has_own_name: bool) -> Result<()> {
         let Project { name, directory, .. } = project;
-        if has_own_name && *name != project_name_from_directory(directory) {
+        if (has_own_name && *name != project_name_from_directory(directory)) || directory.to_str().is_none() {
             return Ok(());
         }
-        let existing = if has_own_name { BTreeMap::new() } else { self.existing_projects()? };
-        let moved = existing.iter().find_map(|(old_name, old)| Some((old_name, old.moved_from(project)?)));
-        if let Some((old_name, old_directory)) = moved.filter(|_| !existing.contains_key(name)) {
-            return Err(Error::conflict(format!(
-                "this may be project {old_name}, whose directory {} is gone: to keep its containers and data, add `name: {old_name}` to \
-                 the file; to start empty, pass --project-name {name} once",
-                old_directory.display()
-            )));
-        }
-        let record = self.directory_record(name);
-        if files::load::<PathBuf>(&record).ok().flatten().as_ref() != Some(directory) && directory.to_str().is_some() {
-            make_directory(&self.roots().root.join("compose"))?;
-            let _one_writer = FileLock::exclusive(&record.with_file_name("lock"))?;
-            files::store(&record, directory, Durability::Durable)?;
+        let record = self.home_record(name);
+        make_directory(&self.roots().root.join("compose"))?;
+        let _one_writer = FileLock::exclusive(&record.with_file_name("lock"))?;
+        let old: Home = files::load(&record).ok().flatten().unwrap_or_default();
+        let paths = old.paths_to(directory).chain([directory]).cloned().collect();
+        let home = Home { paths, identity: identity_of(directory) };
+        if home != old {
+            files::store(&record, &home, Durability::Durable)?;
         }
         Ok(())
     }
 
-    fn directory_record(&self, project_name: &str) -> PathBuf {
+    fn home_record(&self, project_name: &str) -> PathBuf {
         self.roots().root.join(format!("compose/{project_name}.json"))
     }
 
-    fn existing_projects(&self) -> Result<BTreeMap<String, Existing>> {
-        let mut projects = BTreeMap::<String, Existing>::new();
+    /// Has each project with containers or volumes. Without a record, as after Docker Compose, the containers' labels say where it is.
+    fn homes_of_existing_projects(&self) -> Result<BTreeMap<String, Home>> {
         let mut request = ListContainers { all: true, ..ListContainers::default() };
         request.filters.add("label", ONE_OFF);
-        for labels in self.list_containers(&request)?.into_iter().map(|container| container.labels) {
-            let Some(name) = labels.get(PROJECT) else { continue };
-            let (project, directory) = (projects.entry(name.clone()).or_default(), labels.get(WORKING_DIRECTORY));
-            project.services.extend(labels.get(SERVICE).cloned());
-            project
-                .directories
-                .extend(directory.map(PathBuf::from).filter(|it| project_name_from_directory(it) == *name));
+        let containers = self.list_containers(&request)?.into_iter().map(|container| container.labels);
+        let volumes = self.runtime()?.volumes().list()?.into_iter().map(|volume| {
+            // An anonymous volume has its project only in its owner's name.
+            let owner = volume.owner().and_then(|owner| owner.split_once('/'));
+            let label = owner.map(|(project, _)| (PROJECT.to_owned(), project.to_owned()));
+            BTreeMap::from_iter(volume.labels.into_iter().chain(label))
+        });
+        let mut homes = BTreeMap::<String, Home>::new();
+        for labels in containers.chain(volumes) {
+            let Some(name) = labels.get(PROJECT).filter(|name| is_valid_project_name(name)) else { continue };
+            let directory = labels.get(WORKING_DIRECTORY).map(PathBuf::from);
+            let paths = &mut homes.entry(name.clone()).or_default().paths;
+            paths.extend(directory.filter(|directory| project_name_from_directory(directory) == *name));
         }
-        for labels in self.list_volumes(&Filters::default())?.volumes.into_iter().filter_map(|volume| volume.labels) {
-            let Some(name) = labels.get(PROJECT) else { continue };
-            projects.entry(name.clone()).or_default().volumes.extend(labels.get(VOLUME).cloned());
-        }
-        projects.retain(|name, _| is_valid_project_name(name));
-        for (name, project) in &mut projects {
-            if let Ok(Some(directory)) = files::load(&self.directory_record(name)) {
-                project.directories = BTreeSet::from([directory]);
+        for (name, home) in &mut homes {
+            if let Ok(Some(recorded)) = files::load(&self.home_record(name)) {
+                *home = recorded;
             }
         }
-        Ok(projects)
+        Ok(homes)
     }
 }

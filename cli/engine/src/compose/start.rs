@@ -283,10 +283,8 @@ impl<'a> Startup<'a> {
     async fn wait_for_early_failures(&self) -> Result<()> {
         let started = Vec::from_iter(self.containers.iter().copied().filter(|member| !member.is_running()));
         let requirement = |member: &&'a Member| {
-            let dependencies = self.project.services.get(&member.service).map(|service| &service.depends_on);
-            let has_new_dependency =
-                started.iter().any(|other| dependencies.is_some_and(|it| it.contains_key(&other.service)));
-            let mut requirement = Requirement::survival(member, has_new_dependency);
+            let starts_with_others = started.iter().any(|other| other.service != member.service);
+            let mut requirement = Requirement::survival(member, starts_with_others);
             let mut services = self.project.services.iter();
             let is_optional =
                 |service: &Service| service.depends_on.get(&member.service).is_some_and(|it| !it.required);

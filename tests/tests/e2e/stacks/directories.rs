@@ -46,6 +46,10 @@ fn project_below_a_symlink_keeps_its_data_from_release_to_release() {
     start_with_row(&lab, "current");
     link_current(&lab, "releases/102");
     assert_starts_with_row(&lab, "current");
+    assert_starts_with_row(&lab, "releases/102");
+    write_project(&lab, "releases/103", DATABASE);
+    link_current(&lab, "releases/103");
+    assert_starts_with_row(&lab, "current");
     assert_eq!(lab.node(1).skep(&["volume", "ls", "-q"]).ok(), "current_data");
 }
 
@@ -83,7 +87,9 @@ fn project_belongs_to_the_directory_that_it_is_named_after() {
             compose_in(&lab, "staging/app", line).fails_saying(1, &["belongs to the directory", "prod/app"]);
         }
     }
-    assert_starts_with_row(&lab, "prod/app");
+    fs::rename(lab.directory().join("prod"), lab.directory().join("production")).unwrap();
+    compose_in(&lab, "staging/app", "down -v").fails_saying(1, &["belongs to the directory"]);
+    assert_starts_with_row(&lab, "production/app");
     compose_in(&lab, "staging/app", "--project-name app down -v").ok();
     compose_in(&lab, "staging/app", "up -d").ok();
 }
@@ -94,11 +100,35 @@ fn renamed_directory_does_not_start_empty_unasked() {
     write_project(&lab, "shop", DATABASE);
     start_with_row(&lab, "shop");
     fs::rename(lab.directory().join("shop"), lab.directory().join("store")).unwrap();
-    compose_in(&lab, "store", "up -d").fails_saying(1, &["add `name: shop`"]);
-    write_project(&lab, "unrelated", &DATABASE.replace("db:", "cache:"));
-    compose_in(&lab, "unrelated", "up -d").ok();
+    fs::create_dir(lab.directory().join("shop")).unwrap();
+    write_project(&lab, "store", &DATABASE.replace("data:", "other:"));
+    for line in ["up -d", "down"] {
+        compose_in(&lab, "store", line).fails_saying(1, &["add `name: shop`"]);
+    }
     write_project(&lab, "store", &format!("name: shop\n{DATABASE}"));
     assert_starts_with_row(&lab, "store");
+}
+
+#[test]
+fn anonymous_volume_keeps_its_project_in_its_directory_after_down() {
+    let lab = Lab::new(1).unwrap();
+    for directory in ["prod/app", "staging/app"] {
+        write_project(&lab, directory, &DATABASE.replace("'data:/data'", "/data"));
+    }
+    start_with_row(&lab, "prod/app");
+    compose_in(&lab, "prod/app", "down").ok();
+    compose_in(&lab, "staging/app", "down -v").fails_saying(1, &["belongs to the directory"]);
+    assert_starts_with_row(&lab, "prod/app");
+}
+
+#[test]
+fn project_of_a_deleted_directory_does_not_block_the_next_checkout() {
+    let lab = Lab::new(1).unwrap();
+    for directory in ["job-1", "job-2"] {
+        write_project(&lab, directory, DATABASE);
+        assert_eq!(compose_in(&lab, directory, "run --rm -T db mkdir /data/row").ok(), "");
+        fs::remove_dir_all(lab.directory().join(directory)).unwrap();
+    }
 }
 
 #[test]

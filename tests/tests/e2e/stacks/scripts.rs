@@ -15,6 +15,19 @@ fn detached_up_fails_for_a_container_that_dies_at_once_but_not_for_one_that_fini
 }
 
 #[test]
+fn detached_up_fails_for_a_restart_loop_but_waits_for_a_slow_database() {
+    let lab = Lab::new(1).unwrap();
+    let text = "services:
+  loop: {image: busybox, command: 'true', restart: always}
+  db: {image: busybox, command: sh -c 'sleep 11; touch /data/ready', volumes: ['data:/data']}
+  app: {image: busybox, command: sh -c 'test -e /data/ready && sleep 999', volumes: ['data:/data'], restart: always}
+volumes: {data: }";
+    let project = Project::written(&lab, "app", text);
+    project.compose(&["up", "-d", "loop"]).fails_saying(1, &["app-loop-1 exited (0) and keeps restarting"]);
+    project.compose(&["up", "-d", "db", "app"]).ok();
+}
+
+#[test]
 fn flags_select_containers_and_parts_of_the_file() {
     let lab = Lab::new(1).unwrap();
     let text = format!(
