@@ -53,11 +53,13 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Chooses the builder. Over SSH, this machine is the user's own, where Docker has the base images and the build cache.
+    /// Chooses the builder. Over SSH, this machine is the user's own, where a running Docker has the base images and the build cache.
     pub(super) fn for_builds(skep_command: Option<&'a [OsString]>, is_server: bool) -> Result<Self> {
         let builders = Self::candidates(skep_command)?;
         let prefers_skep = is_server || env::var_os("BUILDKIT_HOST").is_some_and(|it| !it.is_empty());
-        let builder = if prefers_skep { builders.first() } else { builders.last() };
+        let has_daemon = || Self::Docker.command(&["version"]).output().is_ok_and(|output| output.status.success());
+        let builder =
+            if builders.len() > 1 && !prefers_skep && has_daemon() { builders.last() } else { builders.first() };
         builder.copied().context("there is no builder: install Docker")
     }
 
