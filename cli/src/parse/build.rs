@@ -9,11 +9,11 @@ use skep_image::Reference;
 use super::csv;
 
 /// One `--secret`: `id=ID[,src=FILE | ,env=VARIABLE]`. With neither, the variable or else the file named ID is used. An unset variable
-/// gives no secret, where Docker gives an empty one.
+/// is an error, where Docker gives an empty secret.
 pub(crate) fn parse_build_secret(
     text: &str,
     environment: impl Fn(&str) -> Option<String>,
-) -> Result<(String, Option<BuildSecret>), String> {
+) -> Result<(String, BuildSecret), String> {
     let (mut id, mut secret_type, mut source, mut env_variable) = (None, None, None, None);
     for (key, value) in parse_key_value_pairs(text)? {
         match key.as_str() {
@@ -33,9 +33,13 @@ pub(crate) fn parse_build_secret(
     let is_source_unspecified = secret_type.is_none() && source.is_none() && env_variable.is_none();
     let to_secret = |value: String| BuildSecret::Value(value.into_bytes());
     let secret = match (env_variable, environment(&id).filter(|_| is_source_unspecified)) {
-        (Some(name), _) => environment(&name).map(to_secret),
-        (None, Some(value)) => Some(to_secret(value)),
-        (None, None) => Some(BuildSecret::File(PathBuf::from(source.unwrap_or_else(|| id.clone())))),
+        (Some(name), _) => to_secret(environment(&name).ok_or_else(|| {
+            format!(
+                "variable {name} of build secret {id} is not set: set it, to an empty value if the build needs none"
+            )
+        })?),
+        (None, Some(value)) => to_secret(value),
+        (None, None) => BuildSecret::File(PathBuf::from(source.unwrap_or_else(|| id.clone()))),
     };
     Ok((id, secret))
 }
@@ -143,9 +147,9 @@ mod tests {
             ("id=TOKEN", "TOKEN", value("/TOKEN")),
             ("id=a", "a", BuildSecret::File("a".into())),
         ] {
-            assert_eq!(parse_build_secret(text, environment), Ok((id.to_owned(), Some(expected))), "{text}");
+            assert_eq!(parse_build_secret(text, environment), Ok((id.to_owned(), expected)), "{text}");
         }
-        assert_eq!(parse_build_secret("id=TOKEN,env=UNSET", environment), Ok(("TOKEN".to_owned(), None)));
+        assert!(parse_build_secret("id=TOKEN,env=UNSET", environment).unwrap_err().contains("UNSET of build secret"));
         for text in ["src=/x", "id", "id=a,x=y", "type=x,id=a"] {
             assert!(parse_build_secret(text, environment).is_err(), "{text}");
         }

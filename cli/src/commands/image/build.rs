@@ -95,11 +95,10 @@ fn read_secrets(args: &Build, variables: &dyn Fn(&str) -> Option<String>) -> Res
     let mut secrets = BTreeMap::new();
     for text in &args.secret {
         match parse::parse_build_secret(text, variables).map_err(|error| anyhow!(error))? {
-            (id, Some(BuildSecret::File(path))) if !path.exists() => {
+            (id, BuildSecret::File(path)) if !path.exists() => {
                 bail!("the file of secret {id} does not exist: {}", path.display())
             }
-            (id, Some(secret)) => _ = secrets.insert(id, secret),
-            (id, None) => eprintln!("WARNING: the build has no secret {id}, because its variable is not set"),
+            (id, secret) => _ = secrets.insert(id, secret),
         }
     }
     Ok(secrets)
