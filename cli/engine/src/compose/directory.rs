@@ -60,6 +60,11 @@ impl Engine {
         let (homes, Project { name, directory, .. }) = (self.homes_of_existing_projects()?, project);
         if let Some(home) = homes.get(name) {
             return match home.paths.first().filter(|_| !home.is_at(directory) && !home.was_moved_to(directory)) {
+                Some(other) if !home.paths.iter().any(|path| path.exists()) => Err(Error::conflict(format!(
+                    "project {name} belongs to the directory {}, which was moved or deleted: to keep its data and work on it here, \
+                     pass --project-name {name} to `up` once; to delete its data, run `skep compose --project-name {name} down --volumes`",
+                    other.display()
+                ))),
                 Some(other) => Err(Error::conflict(format!(
                     "project {name} belongs to the directory {}: to run another project here, give it another name with `name:` in \
                      the file; to work on that project and its data, pass --project-name {name}",

@@ -70,7 +70,7 @@ impl Engine {
     /// Starts containers that the caller has stopped, in the order and with the waits of [`Self::restart_members`].
     ///
     /// # Errors
-    /// Same errors as [`Self::restart_members`].
+    /// A container does not start, or a `post_start` hook or a dependency fails.
     pub(crate) async fn start_members(
         &self,
         project: &Project,
@@ -84,7 +84,7 @@ impl Engine {
     /// dependency is among `containers`, and keeps running if one fails.
     ///
     /// # Errors
-    /// A container does not stop or start, or a `post_start` hook or a dependency fails.
+    /// A container does not stop or start, or fails at once; or a `post_start` hook or a dependency fails.
     pub async fn restart_members(
         &self,
         project: &Project,
@@ -92,7 +92,10 @@ impl Engine {
         timeout: Option<i64>,
         on_progress: OnProgress<'_>,
     ) -> Result<()> {
-        Startup::new(self, project, containers, &Start::default(), on_progress).run(Turn::Restart(timeout)).await
+        let options = Start::default();
+        let startup = Startup::new(self, project, containers, &options, on_progress);
+        startup.run(Turn::Restart(timeout)).await?;
+        startup.wait_for_early_failures(containers).await
     }
 
     /// `compose start`: starts the stopped containers of these services.
@@ -136,7 +139,10 @@ impl Engine {
         startup.run(Turn::Start).await?;
         match options.wait {
             Wait::Nothing => Ok(()),
-            Wait::Survival => startup.wait_for_early_failures().await,
+            Wait::Survival => {
+                let started = Vec::from_iter(containers.iter().copied().filter(|member| !member.is_running()));
+                startup.wait_for_early_failures(&started).await
+            }
             Wait::Readiness => startup.wait_until_all_are_up().await,
         }
     }
@@ -280,8 +286,7 @@ impl<'a> Startup<'a> {
         self.wait(requirements).await
     }
 
-    async fn wait_for_early_failures(&self) -> Result<()> {
-        let started = Vec::from_iter(self.containers.iter().copied().filter(|member| !member.is_running()));
+    async fn wait_for_early_failures(&self, started: &[&'a Member]) -> Result<()> {
         let requirement = |member: &&'a Member| {
             let starts_with_others = started.iter().any(|other| other.service != member.service);
             let mut requirement = Requirement::survival(member, starts_with_others);

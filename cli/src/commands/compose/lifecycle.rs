@@ -100,7 +100,7 @@ pub(super) fn start_services(
         bail!("project {:?} has no container to start: see `skep compose up`", project.name);
     }
     let selected_services = project.select_services(services, true)?;
-    let options = up::start_options(*wait, *wait_timeout, false);
+    let options = up::start_options(*wait, *wait_timeout, true);
     context::block_on(async {
         Ok(node.engine().compose_start(&project, &selected_services, &options, &print_progress).await?)
     })?;

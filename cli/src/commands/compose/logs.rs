@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, SelectAll};
 use jiff::Timestamp;
@@ -48,6 +48,9 @@ pub(super) fn print_project_logs(node: &Node, project: &Project, args: &Logs) ->
     };
     context::block_on(async {
         let containers = list_containers()?;
+        if let Some(index) = args.index.filter(|_| containers.is_empty()) {
+            bail!("no container has the index {index}: see `skep compose ps --all`");
+        }
         let printer = LogPrinter::new(&containers, &args.lines, args.timestamps);
         let mut logs = MergedLogs { engine: node.engine(), entries: SelectAll::new(), positions: BTreeMap::new() };
         let follows_starts = args.follow && args.until.is_none() && !containers.iter().all(Member::has_ended);

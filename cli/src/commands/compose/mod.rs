@@ -30,7 +30,7 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
     let flags = &args.project;
     match args.command {
         Command::Build(args) => {
-            images::build_project_images(node, &project::load_definitions(node, flags, &args.services)?, &args)
+            images::build_project_images(node, &project::load_for_images(node, flags, &args.services)?, &args)
         }
         Command::Config(args) => print_resolved_config(flags, &args),
         Command::Cp(args) => copy_service_files(node, flags, &args),
@@ -51,10 +51,10 @@ pub(crate) fn dispatch(node: &Node, args: Compose) -> Result<i32> {
         Command::Port(args) => list::print_published_port(node, flags, &args),
         Command::Ps(args) => list::list_project_containers(node, flags, &args),
         Command::Pull(args) => {
-            images::pull_project_images(node, &project::load_definitions(node, flags, &args.services)?, &args)
+            images::pull_project_images(node, &project::load_for_images(node, flags, &args.services)?, &args)
         }
         Command::Push(args) => {
-            images::push_project_images(node, &project::load_definitions(node, flags, &args.services)?, &args)
+            images::push_project_images(node, &project::load_for_images(node, flags, &args.services)?, &args)
         }
         Command::Restart(args) => lifecycle::restart_services(node, flags, &args),
         Command::Rm(args) => lifecycle::remove_stopped_containers(node, flags, &args),

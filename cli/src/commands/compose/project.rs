@@ -39,9 +39,23 @@ pub(super) fn load_to_create(node: &Node, flags: &ProjectFlags, services: &[Stri
 ///
 /// # Errors
 /// Same errors as [`load_to_create`].
-pub(super) fn load_definitions(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+fn load_definitions(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
     let local_project = locate_project(flags, services, false)?;
     let loaded = local_project.load_without_service_files()?;
+    accept_for_directory(node, local_project, loaded, LocalProject::load_without_service_files)
+}
+
+/// Loads the project for `build`, `pull` and `push`. They can affect another directory's project only through an image that is named
+/// after it.
+///
+/// # Errors
+/// Same errors as [`load_to_create`].
+pub(super) fn load_for_images(node: &Node, flags: &ProjectFlags, services: &[String]) -> Result<Project> {
+    let local_project = locate_project(flags, services, false)?;
+    let loaded = local_project.load_without_service_files()?;
+    if loaded.project.services.values().all(|service| service.image.is_some()) {
+        return accept(loaded);
+    }
     accept_for_directory(node, local_project, loaded, LocalProject::load_without_service_files)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -32,6 +33,8 @@ impl Host {
         let api = has_docker_compose.then(|| Api::serve(lab.node(1), "compose").unwrap());
         let host = Self { api, lab, started_before: BTreeMap::new(), names_before: BTreeMap::new() };
         fs::create_dir_all(host.directory().join("context")).unwrap();
+        // No step talks to the SSH agent.
+        UnixListener::bind(host.lab.directory().join("agent")).unwrap();
         host.publish("moves", "first");
         host.publish("released", "release");
         host.node().skep(&["pull", "busybox"]).ok();
@@ -67,6 +70,7 @@ impl Host {
         };
         let directory = if step.is_by_name() { self.lab.directory().to_owned() } else { self.directory() };
         command.args(step.words()).current_dir(directory);
+        command.env("SSH_AUTH_SOCK", self.lab.directory().join("agent"));
         program::start(command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("DOCKER_BUILDKIT", "0")).unwrap()
     }
 
@@ -170,8 +174,10 @@ impl Host {
         for id in self.list(&["ps", "-aq"]) {
             self.node().skep(&["rm", "--force", &id]).ok();
         }
-        for kind in ["network", "volume"] {
-            self.node().skep(&[kind, "prune", "--force"]).ok();
+        self.node().skep(&["network", "prune", "--force"]).ok();
+        // A prune would leave those that a service owns.
+        for name in self.list(&["volume", "ls", "-q"]).iter().filter(|name| name.len() == 64) {
+            self.node().skep(&["volume", "rm", name]).ok();
         }
         for (name, _) in own.iter().filter(|(name, description)| other.get(*name) != Some(description)) {
             if let Some((kind @ ("volume" | "image"), name)) =

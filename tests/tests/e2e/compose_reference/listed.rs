@@ -38,7 +38,9 @@ pub(super) fn explanation(step: &Step, has_pushed: bool, skep: &Outcome, docker:
     Some(match (step.command.as_str(), skep.code, docker.code) {
         (_, 125.., 1 | 130) if only_codes_differ => "the exit code after",
         ("logs", 0, 130) if !skep.stayed && skep.output == docker.output => "`logs --follow`",
-        ("up", 1, 0) if only_codes_differ && step.has("--detach") && has_failed_container => "`up -d`",
+        ("up" | "start" | "restart", 1, 0) if only_codes_differ && !step.may_stay() && has_failed_container => {
+            "when a container fails at once"
+        }
         (_, 1, 1) if creates => "a service that cannot be created or started",
         (_, 1, _) if creates && differing.iter().any(is_resumed_only_by_docker) => "a paused container",
         ("start", 1, 0) if step.arguments.iter().any(lacks_containers) => "`start SERVICE`",

@@ -88,10 +88,22 @@ fn project_belongs_to_the_directory_that_it_is_named_after() {
         }
     }
     fs::rename(lab.directory().join("prod"), lab.directory().join("production")).unwrap();
-    compose_in(&lab, "staging/app", "down -v").fails_saying(1, &["belongs to the directory"]);
+    compose_in(&lab, "staging/app", "down -v").fails_saying(1, &["belongs to the directory", "moved or deleted"]);
     assert_starts_with_row(&lab, "production/app");
     compose_in(&lab, "staging/app", "--project-name app down -v").ok();
     compose_in(&lab, "staging/app", "up -d").ok();
+}
+
+#[test]
+fn second_checkout_builds_only_images_that_are_not_named_after_the_project() {
+    let lab = Lab::new(1).unwrap();
+    write_project(&lab, "prod/app", DATABASE);
+    start_with_row(&lab, "prod/app");
+    let build = "build: {dockerfile_inline: FROM busybox}";
+    write_project(&lab, "ci/app", &format!("services:\n  db: {{{build}}}\n"));
+    compose_in(&lab, "ci/app", "build").fails_saying(1, &["belongs to the directory"]);
+    write_project(&lab, "ci/app", &format!("services:\n  db: {{image: 'db:ci', {build}}}\n"));
+    compose_in(&lab, "ci/app", "build").ok();
 }
 
 #[test]

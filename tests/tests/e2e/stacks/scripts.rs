@@ -11,7 +11,20 @@ fn detached_up_fails_for_a_container_that_dies_at_once_but_not_for_one_that_fini
         "services:\n  job: {image: busybox, command: 'true'}\n  app: {image: busybox, command: sh -c 'exit 3'}\n";
     let project = Project::written(&lab, "app", text);
     project.compose(&["up", "-d", "job"]).ok();
-    project.compose(&["up", "-d"]).fails_saying(1, &["app-app-1", "exited (3)"]);
+    for command in [&["up", "-d"][..], &["start"], &["restart"]] {
+        project.compose(command).fails_saying(1, &["app-app-1", "exited (3)"]);
+    }
+    project.compose(&["restart", "job"]).ok();
+    project.compose(&["logs", "--index", "2", "app"]).fails_saying(1, &["no container has the index 2"]);
+}
+
+#[test]
+fn build_fails_for_a_secret_whose_variable_is_not_set() {
+    let lab = Lab::new(1).unwrap();
+    let text = "services:\n  app: {build: {dockerfile_inline: FROM busybox, secrets: [token]}}\n\
+        secrets: {token: {environment: NPM_TOKEN}}\n";
+    let project = Project::written(&lab, "app", text);
+    project.compose(&["build"]).fails_saying(1, &["variable NPM_TOKEN of build secret token is not set"]);
 }
 
 #[test]
