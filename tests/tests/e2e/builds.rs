@@ -245,6 +245,8 @@ fn build_secret_and_mount_points_leave_no_trace() {
         echo $(wc -c </run/secrets/TOKEN) ${#VALUE} >/tmp/lengths\n";
     let project = Project::new(&[("Dockerfile", dockerfile), ("token", "swordfish-4711")]);
     project.build(&[]).fails_saying(1, &["TOKEN"]);
+    let unset = project.build(&["--secret", "id=TOKEN,env=UNSET"]);
+    unset.fails_saying(1, &["variable UNSET of build secret TOKEN is not set"]);
     let mut build = project.lab.node(1).command(&["build", "-t", "made", "--secret", "id=TOKEN,source=token", "."]);
     run(build.current_dir(&project.context).env("TOKEN", "other")).unwrap().ok();
     assert_eq!(project.sh("cat /tmp/lengths; echo /home/app* /run/secrets*"), "14 14\n/home/app* /run/secrets*");

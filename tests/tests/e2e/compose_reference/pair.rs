@@ -72,7 +72,14 @@ impl Pair {
             return false;
         }
         let row = explanation(step, self.has_pushed, &skep, &docker);
-        match judge(row, self.hosts.each_ref().map(Host::deleted), &skep, &docker) {
+        let mut deleted = self.hosts.each_ref().map(Host::deleted);
+        // Docker Compose's `--volumes` leaves the anonymous volumes that a container has inherited, although nothing mounts them any more.
+        let is_left_over = |name: &String| {
+            name.starts_with("volume anonymous")
+                && docker.objects.values().all(|description| !description.contains(name))
+        };
+        deleted[0].retain(|name| !(step.has("--volumes") && is_left_over(name)));
+        match judge(row, deleted, &skep, &docker) {
             Ok(row) => *self.listed.entry(row).or_default() += 1,
             Err(fault) => self.faults.push(format!(
                 "==== {fault}, at step {}: {}\n{}{}\n{}",

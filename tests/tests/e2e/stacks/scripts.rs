@@ -19,15 +19,6 @@ fn detached_up_fails_for_a_container_that_dies_at_once_but_not_for_one_that_fini
 }
 
 #[test]
-fn build_fails_for_a_secret_whose_variable_is_not_set() {
-    let lab = Lab::new(1).unwrap();
-    let text = "services:\n  app: {build: {dockerfile_inline: FROM busybox, secrets: [token]}}\n\
-        secrets: {token: {environment: NPM_TOKEN}}\n";
-    let project = Project::written(&lab, "app", text);
-    project.compose(&["build"]).fails_saying(1, &["variable NPM_TOKEN of build secret token is not set"]);
-}
-
-#[test]
 fn detached_up_fails_for_a_restart_loop_but_waits_for_a_slow_database() {
     let lab = Lab::new(1).unwrap();
     let text = "services:
