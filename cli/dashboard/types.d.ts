@@ -72,7 +72,14 @@ interface Operation {
 
 /** `cpu` is in hundredths of a CPU. */
 type Load = { id: string; cpu: number; memoryMib: number };
-type SwarmEvent = { Type: string; Action: string; Actor?: { Attributes?: Record<string, string> }; time: number };
+interface SwarmEvent {
+  Type: string;
+  Action: string;
+  Actor?: { ID: string; Attributes?: Record<string, string> };
+  /** In seconds. */
+  time: number;
+  timeNano: number;
+}
 
 /** A message of `/feed`. */
 interface Delta {
@@ -83,7 +90,6 @@ interface Delta {
   networks?: Network[];
   operations?: Operation[];
   loads?: Load[];
-  events?: SwarmEvent[];
   gone?: string[];
 }
 
@@ -94,6 +100,8 @@ interface Problem {
   objectType: string;
   cause: string;
   remedy: string;
+  log: string[] | null;
+  causedByNode: string;
   since: number;
   stack: string;
   nodeId: string;
@@ -114,6 +122,7 @@ interface Disk {
 interface Status {
   problems: Problem[];
   alertTargets?: string[] | null;
+  counts?: Record<string, { running: number; desired: number; text: string } | undefined> | null;
   hasLeader: boolean;
   unchecked: string[];
   services: Record<string, { state: string; detail: string } | undefined>;
@@ -145,7 +154,11 @@ interface Volume {
 type FieldValue = string | number | boolean | string[] | null;
 type Field = { field: string; value: FieldValue };
 type FieldChange = { field: string; before: FieldValue; after: FieldValue };
-type DiffStep = { kind: string; name: string; action: string; changes: FieldChange[] };
+type DiffStep = { kind: string; name: string; action: string; changes: FieldChange[]; tasks: string[]; refused: string | null };
+
+/** The request of `/plan` and `/apply`, and their response. */
+type Change = { id: string; action: string; replicas?: number; target?: number };
+type Plan = { lines: string[]; steps?: DiffStep[]; warnings?: string[]; target?: number };
 
 interface Release {
   id: string;
@@ -153,7 +166,7 @@ interface Release {
   state: string;
   time: number;
   account: string;
-  message: string;
+  note: string;
   rollbackTo: number;
   error: string;
 }
@@ -164,7 +177,9 @@ type UsageHistory = {
   points: ({ nanoCpus: number; memoryBytes: number; requests: number; errors: number; isPartial: boolean } | null)[];
   missingNodes: { hostname: string; error: string }[];
 };
-type LogLine = { task: string; name: string; time: number; isError: boolean; text: string };
+/** `time` is in RFC 3339, with nine decimals. */
+type LogLine = { task: string; name: string; time: string; isError: boolean; log: string };
+type LogBatch = { lines: (LogLine | { notice: string })[]; failure?: string; isFinal?: boolean; isEnd?: boolean };
 
 type Tone = "good" | "busy" | "warn" | "bad" | "idle";
 type State = [tone: Tone, label: string];

@@ -75,7 +75,7 @@ pub struct NodeNetwork {
 pub struct Finding {
     /// The kind of problem.
     pub kind: crate::problems::Kind,
-    /// A task's ID for the kinds `Port` and `OutOfMemory`, a route's name or a task's ID for `Route`, and the peer's node ID for `Tunnel`. Otherwise the
+    /// A task's ID for the kinds `Port` and `OutOfMemory`, and the peer's node ID for `Tunnel`. Otherwise the
     /// finding is about the node, and this is empty.
     pub subject: String,
     /// What is wrong.

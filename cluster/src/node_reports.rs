@@ -1,5 +1,6 @@
 //! What the nodes report about their health, in the leader's memory. None of it is written to the store.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,6 +19,8 @@ const ENTRIES_MAX: usize = 16;
 /// The maximum number of failing tunnels or failing routes in a node's health report.
 const FAILURES_MAX: usize = 64;
 pub(crate) const FINDINGS_MAX: usize = 256;
+/// The maximum number of routes whose recent requests a node reports.
+const ROUTES_MAX: usize = 256;
 
 /// A node's last heartbeat.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -98,9 +101,8 @@ pub(crate) fn bounded_text(text: &str) -> String {
     text[..end_offset].replace(char::is_control, " ") + suffix
 }
 
-/// Drops failing requests first, because one fault causes many of them.
+/// Truncates a node's findings to their size limits.
 pub(crate) fn bounded_findings(mut all: NodeFindings) -> NodeFindings {
-    all.findings.sort_by_key(|finding| finding.kind == Kind::Route.name());
     all.findings.truncate(FINDINGS_MAX);
     all.findings.shrink_to_fit();
     for NodeFinding { kind, subject, cause, remedy, .. } in &mut all.findings {
@@ -121,6 +123,10 @@ pub(crate) fn bounded(mut health: NodeHealth) -> NodeHealth {
     cut(&mut health.disks, ENTRIES_MAX);
     health.tunnels_incomplete |= cut(&mut health.dead_tunnels, FAILURES_MAX);
     health.routes_incomplete |= cut(&mut health.failing_routes, FAILURES_MAX);
+    health.recent_requests.sort_by_key(|requests| Reverse((requests.failed, requests.served)));
+    health.routes_incomplete |= health.recent_requests.get(ROUTES_MAX).is_some_and(|requests| requests.failed > 0);
+    cut(&mut health.recent_requests, ROUTES_MAX);
+    health.recent_requests.iter_mut().for_each(|requests| requests.route = bounded_text(&requests.route));
     let disk_texts = health.disks.iter_mut().flat_map(|disk| [&mut disk.path, &mut disk.error]);
     let routes = health.failing_routes.iter_mut().flat_map(|it| [&mut it.route, &mut it.service_id, &mut it.error]);
     let errors = [&mut health.network_error, &mut health.certificate_error];

@@ -20,6 +20,14 @@ async function seen(...texts) {
 const content = () => page.$eval("main", (main) => main.innerText);
 const press = (name, role = "link") => page.locator(`main ::-p-aria([name="${name}"][role="${role}"])`).click();
 
+/** Waits for the plan in the dialog, agrees to it, and waits for the result. */
+async function agree(plan, result) {
+  await page.locator(`#ask ::-p-text(${plan})`).wait();
+  await page.locator("#ask .strong").click();
+  await page.locator(`#ask ::-p-text(${result})`).wait();
+  await page.keyboard.press("Escape");
+}
+
 async function main() {
   const browser = await puppeteer.launch({
     executablePath: "/usr/bin/chromium",
@@ -38,16 +46,87 @@ async function main() {
       // Chromium's date picker has a data URL as its icon.
       if (url.host !== address.host && url.protocol !== "data:") errors.push(url.href);
     });
-    // Requests may fail while the agent hangs.
-    if (process.argv[3] !== "stale")
+    // Requests may fail while the agent hangs or is stopped.
+    if (!["stale", "outage"].includes(process.argv[3]))
       page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
     await page.goto(address.href);
-    await { volumes, routes, stack, stale, changes, shell }[process.argv[3]]();
+    await { volumes, routes, stack, stale, changes, shell, repair, outage, tabs, tunnel }[process.argv[3]]();
     assert.deepStrictEqual(errors, []);
   } finally {
     await browser.close();
   }
   console.log("ok");
+}
+
+// Release 3 of the stack `shop` crashes, and was not undone.
+async function repair() {
+  await seen("update-failed", "FATAL: no database", "skep stack rollback --to 2 shop");
+  assert.ok(!(await content()).includes("`"));
+  await press("Logs");
+  await seen("Following", "FATAL: no database");
+  await page.goBack();
+  await press("Roll back", "button");
+  await agree("The stack returns to release 2.", "has started, as release 4");
+  await seen("No problems.");
+
+  await page.keyboard.press("6");
+  await page.keyboard.type("/migrate failed");
+  await seen("1 event in the last hour");
+  await page.reload();
+  await seen("1 event in the last hour");
+  await press("migrate.1");
+  await seen("this task does not exist", "<u>FATAL: cannot connect");
+  await page.goBack();
+  await seen("1 event in the last hour");
+}
+
+// The service `web` prints numbered lines that wrap. The test stops and starts the agent when this tells it to.
+async function outage() {
+  const numbers = () => page.$$eval(".output p", (rows) => rows.map((row) => Number(row.lastChild.data.split(" ")[1])));
+  await page.evaluate(() => (location.hash = "#/services/web/logs"));
+  await seen("line 30 ");
+  console.log("following");
+  await seen("Interrupted, retrying");
+  console.log("interrupted");
+  await seen(`line ${(await numbers()).length + 50} `, "Following");
+  await page.waitForSelector(".log .notices:empty");
+  const all = await numbers();
+  assert.deepStrictEqual(
+    all,
+    all.map((_, index) => index + 1),
+  );
+  assert.ok(await page.$eval(".output", (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 24));
+}
+
+async function tabs() {
+  await seen("No problems.");
+  const first = page;
+  const open = async (url) => {
+    page = await first.browser().newPage();
+    await page.goto(url);
+  };
+  await open(`${address.origin}/?token=old`);
+  await seen("missing or invalid access token");
+  for (let count = 0; count < 7; count++) {
+    await open(`${address.origin}/#/services/web/logs`);
+    await seen("hello");
+  }
+  page = first;
+  await page.bringToFront();
+  await page.setViewport({ width: 360, height: 740 });
+  await page.reload();
+  await seen("No problems.");
+  for (const view of ["services", "nodes", "events", "routes", "services/web", "services/web/logs"]) {
+    await page.evaluate((view) => (location.hash = `#/${view}`), view);
+    await page.waitForNetworkIdle({ idleTime: 300 });
+    const edges = await page.$$eval("header nav a, main", (all) => all.map((it) => it.getBoundingClientRect().right));
+    assert.ok(Math.max(...edges, await page.evaluate(() => document.body.scrollWidth)) <= 360, view);
+  }
+}
+
+async function tunnel() {
+  await page.evaluate(() => (location.hash = "#/services/web/logs"));
+  await seen("hello");
 }
 
 async function shell() {
@@ -57,18 +136,18 @@ async function shell() {
   await seen(`skep service exec -it ${page.url().match(/tasks\/(\w+)/)[1]} sh`, "make build");
 }
 
-// The service `db` has left its data on node1, and a backup has failed with markup in its error.
+// The service `db` has left an empty volume on node1, and a backup has failed with markup in its error.
 async function volumes() {
-  await seen("backup-failed", "<u>broken", "volume-data");
+  await seen("backup-failed", "<u>broken");
   assert.ok(!paths.some((path) => path.startsWith("/volumes?")), "volumes are measured only for pages that show them");
   await page.keyboard.press("7");
   await seen("never", "db.1", "node1", "<u>broken");
 }
 
-// The proxy is off, and a route of the service `shop` has markup in its error.
+// The proxy is off, and a route of the service `shop` has an error.
 async function routes() {
   await page.keyboard.press("8");
-  await seen("shop.localhost", "shop:8080", "internal", "<u>broken", "--proxy on");
+  await seen("shop.localhost", "shop:8080", "internal", "old.localhost", "--proxy on");
   await seen("Errors (5xx)", "no samples in this period", "on all nodes, per minute");
   await page.locator("tbody a").click();
   await press("Spec");
@@ -94,8 +173,10 @@ async function stack() {
   await seen("Following");
   await page.keyboard.type("/order\n");
   await seen("2 matching lines", "<u>Order 1", "<u>Order 2");
-  await page.keyboard.type("(\n");
-  await seen("Logs unavailable");
+  await page.reload();
+  await seen("2 matching lines");
+  await page.keyboard.type("/(\n");
+  await seen("0 matching lines");
 
   await press("Services");
   await press("shop_web");
@@ -162,8 +243,9 @@ async function changes() {
 
   await press("Scale", "button");
   await page.keyboard.type("2");
-  await page.keyboard.press("Enter");
-  await seen("2 of 2 running");
+  await page.locator("#ask td::-p-text(2)").wait();
+  await agree("Mode.Replicated.Replicas", "has started");
+  await seen("2/2");
   await seen("web.2");
 
   await press("Logs");
@@ -199,10 +281,10 @@ async function changes() {
   // The program of `web` has to be killed, which takes its time: an update is taken back while it is under way.
   await page.locator("a.up").click();
   await press("Replace tasks", "button");
-  await page.keyboard.press("Enter");
-  await seen("1 of 2 running");
+  await agree("Stops and replaces", "has started");
+  await seen("1/2");
   await press("Roll back", "button");
-  await page.keyboard.press("Enter");
+  await agree("last change is undone", "has started");
   await seen("2 tasks rolled back");
 }
 

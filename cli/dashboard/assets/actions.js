@@ -1,105 +1,112 @@
-// Buttons that change the swarm, if the dashboard runs with --allow-changes.
-import { find, h, show, text } from "./dom.js";
-import { isRunning, swarm, tasksOn } from "./feed.js";
+// Buttons that change the swarm, if the dashboard runs with --allow-changes. Each shows the engine's plan first, and then its result.
+import { find, h, prose, show, text } from "./dom.js";
+import { swarm } from "./feed.js";
 import { messageOf, request } from "./http.js";
-import { many } from "./words.js";
+import { notices } from "./parts.js";
+import { renderSteps } from "./spec.js";
 
 /**
- * `run` may return warnings.
  * @template T
- * @typedef {[label: string, applies: (object: T) => boolean, run: (object: T) => Promise<string[] | void>]} Action
+ * @typedef {[label: string, applies: (object: T) => boolean, run: (object: T) => void]} Action
  */
 
 /** @template T @param {Action<T>[]} actions */
 export function buttons(actions) {
   /** @type {T} */
   let current;
-  const message = h("span", { class: "wrong", role: "alert" });
-  const elements = actions.map(([label, , run]) => {
-    const click = async () => {
-      text(message, "");
-      button.disabled = true;
-      try {
-        const warnings = await run(current);
-        if (warnings?.length) text(message, `Warning: ${warnings.join("; ")}`);
-      } catch (error) {
-        text(message, messageOf(error));
-      }
-      button.disabled = false;
-      // A disabled button loses the focus.
-      if (document.activeElement === document.body) button.focus();
-    };
-    const button = h("button", { type: "button", on: { click } }, label);
-    return button;
-  });
+  const elements = actions.map(([label, , run]) =>
+    h("button", { type: "button", hidden: true, on: { click: () => run(current) } }, label),
+  );
   /** @param {T} object */
   const update = (object) => {
     current = object;
     actions.forEach(([, applies], index) => show(elements[index], applies(object)));
   };
-  return { element: swarm.about.mayChange ? h("div", { class: "actions" }, message, elements) : undefined, update };
+  return { element: swarm.about.mayChange ? h("div", { class: "actions" }, elements) : undefined, update };
 }
 
-/** @param {string} address */
-const post = (address, body = {}) =>
-  request(address, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) });
+/** @param {string} address @param {Change} change @returns {Promise<Plan>} */
+async function post(address, change) {
+  const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(change) };
+  return (await request(address, options)).json();
+}
+
+/** A plan or a result. @param {Plan} plan */
+function renderPlan({ lines, steps, warnings }) {
+  const list = notices();
+  list.update(warnings ?? []);
+  return [...lines.map((line) => prose(h("p"), line)), list.element, ...(steps ? renderSteps(steps) : [])];
+}
 
 /**
- * Asks for confirmation. With a `field`, `message` is its label.
- * @param {string} title
- * @param {string} message
+ * Shows the plan of a change, and applies the change if the user agrees.
  * @param {string} verb
- * @param {HTMLInputElement} [field]
- * @returns {Promise<boolean>}
+ * @param {string} name The name of the object.
+ * @param {Change} change
+ * @param {HTMLInputElement} [replicas] The plan follows this field.
  */
-function ask(title, message, verb, field) {
-  const [dialog, button] = [find("#ask", HTMLDialogElement), find("#ask .strong", HTMLElement)];
-  text(find("#ask h2", HTMLElement), title);
-  text(button, verb);
-  find("#ask p", HTMLElement).replaceChildren(field ? h("label", {}, message, " ", field) : message);
-  // Enter would otherwise press the first button, which is Cancel.
-  field?.addEventListener("keydown", (event) => {
-    if (event.key !== "Enter") return;
-    event.preventDefault();
-    if (field.reportValidity()) dialog.close("yes");
-  });
-  dialog.returnValue = "no";
-  dialog.showModal();
-  (field ?? button).focus();
-  field?.select();
-  return new Promise((resolve) =>
-    dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true }),
+export function propose(verb, name, change, replicas) {
+  const dialog = find("#ask", HTMLDialogElement);
+  const [output, cancel] = [h("div", { role: "status" }), h("button", { type: "button" }, "Cancel")];
+  const confirm = h("button", { class: "strong" }, verb);
+  const form = h(
+    "form",
+    {},
+    h("h2", { id: "ask-title" }, `${verb} ${name}`),
+    replicas && h("p", {}, h("label", {}, "Replicas ", replicas)),
+    output,
+    h("div", { class: "row end" }, cancel, confirm),
   );
+  /** Shows an answer, unless the change has been edited since. @param {string} address @param {string} activity */
+  const send = async (address, activity) => {
+    const sent = change;
+    confirm.disabled = true;
+    output.replaceChildren(h("p", {}, activity));
+    try {
+      const answer = await post(address, sent);
+      if (sent !== change) return undefined;
+      output.replaceChildren(...renderPlan(answer));
+      return answer;
+    } catch (error) {
+      if (sent === change) output.replaceChildren(prose(h("p", { class: "wrong" }), messageOf(error)));
+      return undefined;
+    }
+  };
+  const showPlan = async () => {
+    change = { ...change, replicas: replicas && Number(replicas.value) };
+    const plan = await send("/plan", "Planning…");
+    if (!plan) return;
+    change.target = plan.target;
+    confirm.disabled = Boolean(plan.steps?.some((step) => step.refused));
+  };
+  replicas?.addEventListener("input", showPlan);
+  cancel.addEventListener("click", () => dialog.close());
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    show(confirm, false);
+    if (replicas) replicas.disabled = true;
+    text(cancel, "Close");
+    cancel.focus();
+    send("/apply", "Working…");
+  });
+  dialog.replaceChildren(form);
+  dialog.showModal();
+  replicas?.select();
+  showPlan();
 }
 
 /** @param {Service} service */
-export async function scale(service) {
-  const field = h("input", { type: "number", min: 0, max: 100000, required: true, value: service.replicas });
-  if (!(await ask(`Scale ${service.name}`, "Replicas", "Scale", field)) || field.value === "") return;
-  await post(`/services/${service.id}/scale`, { replicas: Number(field.value) });
+export function scale({ id, name, replicas }) {
+  const field = h("input", { type: "number", min: 0, max: 100000, required: true, value: replicas });
+  propose("Scale", name, { id, action: "scale" }, field);
 }
 
-/** @param {Service} service */
-export async function replaceTasks(service) {
-  if (await ask(`Replace the tasks of ${service.name}?`, "A rolling update replaces every task.", "Replace"))
-    await post(`/services/${service.id}/restart`);
-}
-
-/** @param {Service} service @param {"promote" | "roll_back"} name @returns {Promise<string[]>} */
-export async function step(service, name) {
-  const confirmation =
-    name === "roll_back"
-      ? ask(`Roll back ${service.name}?`, "The service returns to its previous spec.", "Roll back")
-      : ask(`Promote the canary of ${service.name}?`, "The remaining tasks will be updated.", "Promote");
-  if (!(await confirmation)) return [];
-  const response = await post(`/services/${service.id}/step`, { step: name });
-  return (await response.json()).warnings;
-}
-
-/** @param {SwarmNode} node @param {string} availability */
-export async function setAvailability(node, availability) {
-  const tasks = many(tasksOn(node.id).filter(isRunning).length, "running task");
-  const message = `Its ${tasks} will stop, and will be rescheduled on other nodes where possible.`;
-  if (availability === "drain" && !(await ask(`Drain ${node.name}?`, message, "Drain"))) return;
-  await post(`/nodes/${node.id}/availability`, { availability });
-}
+/** A stack's services return together, to a release. @type {Action<{stack: string, service?: Service}>} */
+export const ROLL_BACK = [
+  "Roll back",
+  ({ stack, service }) => Boolean(stack || (service?.hasPrevious && !service.update.startsWith("rollback"))),
+  ({ stack, service }) => {
+    if (stack) propose("Roll back", `stack ${stack}`, { id: stack, action: "roll_back_stack" });
+    else if (service) propose("Roll back", service.name, { id: service.id, action: "roll_back" });
+  },
+];

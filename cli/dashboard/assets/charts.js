@@ -53,7 +53,9 @@ function chart(title, key, format) {
         ...[0, 1, 2, 3, 4].map((tick) => h("span", {}, shortClock(start + ((end - start) * tick) / 4))),
       );
 
-      const summary = points.length ? `highest ${format(peak)}` : "no samples in this period";
+      const sum = points.reduce((sum, point) => sum + point[key], 0);
+      const total = key === "requests" || key === "errors" ? `${format(sum)} in total, ` : "";
+      const summary = points.length ? `${total}highest ${format(peak)}` : "no samples in this period";
       attribute(plot, "aria-label", `${title}: ${summary}`);
       text(readout, summary);
       plot.onpointermove = ({ clientX }) => {

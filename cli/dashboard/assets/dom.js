@@ -45,6 +45,14 @@ export function text(element, value) {
   if (element.textContent !== content) element.textContent = content;
 }
 
+/** Sets a text of the engine, in which commands are between backticks. @param {HTMLElement} element @param {string} content */
+export function prose(element, content) {
+  const parts = content.split(/`([^`]+)`/);
+  if (element.textContent !== parts.join(""))
+    element.replaceChildren(...parts.map((part, index) => (index % 2 ? h("code", {}, part) : part)));
+  return element;
+}
+
 /** @param {HTMLElement} element @param {boolean} isShown */
 export function show(element, isShown) {
   if (element.hidden === isShown) element.hidden = !isShown;

@@ -1,10 +1,10 @@
-// The page's copy of the swarm's objects: a snapshot, followed by deltas.
-import { withToken } from "./http.js";
+// The page's one connection: its copy of the swarm's objects, as a snapshot followed by deltas, and the log that it shows.
+import { shareToken, withToken } from "./http.js";
 
 /** A hidden page disconnects after this many milliseconds. */
 const HIDDEN_TIMEOUT = 10_000;
 export const RECENT_LOADS_MAX = 90;
-const EVENTS_MAX = 300;
+const RECONNECT_DELAY = 2000;
 
 const ENDED = new Set(["complete", "shutdown", "failed", "rejected", "remove", "orphaned", "missed"]);
 const KINDS = /** @type {const} */ (["nodes", "services", "tasks", "networks", "operations", "loads"]);
@@ -19,8 +19,6 @@ export const swarm = {
   /** @type {Map<string, Load>} */ loads: new Map(),
   /** @type {Map<string, Task[]>} */ tasksByService: new Map(),
   /** @type {Map<string, Task[]>} */ tasksByNode: new Map(),
-  /** Newest first. @type {SwarmEvent[]} */
-  events: [],
   /** The whole swarm's load, oldest first. @type {{cpu: number, memory: number}[]} */
   recentLoads: [],
   isLoaded: false,
@@ -28,42 +26,72 @@ export const swarm = {
   error: "",
 };
 
+/** @type {WebSocket | undefined} */
+let socket;
+/** @type {{request: () => object | undefined, onBatch: (batch: LogBatch) => void} | undefined} */
+let log;
+let logSerial = 0;
+
+function sendLogRequest() {
+  logSerial += 1;
+  const request = socket?.readyState === WebSocket.OPEN && (log?.request() ?? null);
+  if (request !== false) socket?.send(JSON.stringify(request && { ...request, serial: logSerial }));
+}
+
+/**
+ * Replaces the page's log. `request` is called again at each restart and for each new connection.
+ * @param {() => object | undefined} request
+ * @param {(batch: LogBatch) => void} onBatch
+ */
+export function readLog(request, onBatch) {
+  log = { request, onBatch };
+  sendLogRequest();
+  const stop = () => {
+    log = undefined;
+    sendLogRequest();
+  };
+  return { restart: sendLogRequest, stop };
+}
+
 /** @param {(delta?: Delta) => void} onChange */
 export function followSwarm(onChange) {
-  /** @type {EventSource | undefined} */
-  let source;
   let timer = 0;
   /** @param {string} message */
   const fail = (message) => {
     swarm.error = message;
     onChange();
   };
-  const connect = () => {
-    source = new EventSource(withToken("/feed"));
-    source.addEventListener("all", ({ data }) => {
+  /** @param {MessageEvent<string>} event */
+  const receive = (event) => {
+    const { kind, data } = JSON.parse(event.data);
+    if (kind === "trouble") fail(data);
+    else if (kind === "news") onChange(apply(data));
+    else if (kind === "log" && data.serial === logSerial) log?.onBatch(data);
+    else if (kind === "all") {
       for (const kind of KINDS) swarm[kind].clear();
-      swarm.events = [];
-      apply(JSON.parse(data));
+      apply(data);
       swarm.isLoaded = true;
       onChange();
-    });
-    source.addEventListener("news", ({ data }) => onChange(apply(JSON.parse(data))));
-    source.addEventListener("trouble", ({ data }) => fail(JSON.parse(data).message));
-    source.addEventListener("error", () => {
-      // The browser reconnects by itself, unless it was refused.
-      if (source?.readyState !== EventSource.CLOSED) fail("the dashboard does not respond");
-      else fail("open the full URL that “skep dashboard” printed. The token changes at each start");
-    });
+    }
   };
-  const disconnect = () => {
-    source?.close();
-    source = undefined;
-    fail("reconnecting");
+  const connect = () => {
+    if (socket) return;
+    socket = new WebSocket(`${location.origin.replace(/^http/, "ws")}${withToken("/feed")}`);
+    socket.addEventListener("message", receive);
+    socket.addEventListener("open", () => {
+      shareToken();
+      sendLogRequest();
+    });
+    socket.addEventListener("close", () => {
+      socket = undefined;
+      fail(document.hidden ? "reconnecting" : "the dashboard does not respond");
+      setTimeout(() => document.hidden || connect(), RECONNECT_DELAY);
+    });
   };
   document.addEventListener("visibilitychange", () => {
     clearTimeout(timer);
-    if (document.hidden) timer = setTimeout(disconnect, HIDDEN_TIMEOUT);
-    else if (!source) connect();
+    if (document.hidden) timer = setTimeout(() => socket?.close(), HIDDEN_TIMEOUT);
+    else connect();
   });
   connect();
 }
@@ -78,7 +106,6 @@ function apply(delta) {
     for (const row of delta[kind] ?? []) rows.set(row.id, row);
     for (const id of delta.gone ?? []) rows.delete(id);
   }
-  if (delta.events) swarm.events = [...delta.events.reverse(), ...swarm.events].slice(0, EVENTS_MAX);
   if (delta.tasks || delta.gone || delta.about) {
     swarm.tasksByService = Map.groupBy(swarm.tasks.values(), (task) => task.service);
     swarm.tasksByNode = Map.groupBy(swarm.tasks.values(), (task) => task.node);
@@ -135,14 +162,3 @@ export function servicesByStack() {
   return stacks;
 }
 
-/** @param {Service} service */
-export function countTasks(service) {
-  const tasks = swarm.tasksByService.get(service.id) ?? [];
-  const running = tasks.filter(isRunning);
-  const alive = tasks.filter((task) => isAlive(task) && task.desired !== "shutdown" && task.desired !== "remove");
-  return {
-    running: running.length,
-    desired: service.mode === "replicated" ? (service.replicas ?? 0) : alive.length,
-    updated: running.filter((task) => task.version >= service.version).length,
-  };
-}

@@ -3,16 +3,19 @@
 /** How long a polled request may take, in milliseconds. Measuring large volumes is slow. */
 const TIMEOUT = 300_000;
 
-// The token moves from the URL to local storage. A cookie would also be sent to other ports of this host.
+// The token moves from the URL to the tab's storage. A cookie would also be sent to other ports of this host.
 const givenToken = new URLSearchParams(location.search).get("token");
 if (givenToken) {
-  localStorage.setItem("token", givenToken);
+  sessionStorage.setItem("token", givenToken);
   history.replaceState(undefined, "", `/${location.hash}`);
 }
+const token = sessionStorage.getItem("token") ?? localStorage.getItem("token");
+
+/** Offers the token to new tabs. Only one that has worked is shared, so that an old link spoils no other tab. */
+export const shareToken = () => token && localStorage.setItem("token", token);
 
 /** @param {string} address */
 export function withToken(address) {
-  const token = localStorage.getItem("token");
   return token ? `${address}${address.includes("?") ? "&" : "?"}token=${encodeURIComponent(token)}` : address;
 }
 

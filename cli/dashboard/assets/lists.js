@@ -1,10 +1,11 @@
-// The lists of services, nodes, networks, stacks and events.
-import { h, keyed, show, text } from "./dom.js";
-import { countTasks, loadOf, nodeName, roleOf, servicesByStack, swarm, tasksOn } from "./feed.js";
+// The lists of services, nodes, networks and stacks.
+import { parameter } from "./address.js";
+import { attribute, h, show, text } from "./dom.js";
+import { loadOf, nodeName, roleOf, servicesByStack, swarm, tasksOn } from "./feed.js";
 import { filter, links, stackAddress } from "./parts.js";
-import { nodeState, serviceState, stackState } from "./status.js";
+import { countsOf, nodeState, serviceState, stackState } from "./status.js";
 import { barColumn, numberColumn, stateColumn, table, textColumn } from "./table.js";
-import { clock, describeEvent, many, memory, processors } from "./words.js";
+import { memory, processors } from "./words.js";
 
 /** @param {Service} service */
 export function portsOf(service) {
@@ -21,13 +22,20 @@ export function portsOf(service) {
  * @param {TableOptions<T>} options
  * @param {() => Iterable<T>} rows
  * @param {(row: T) => string[]} texts
+ * @param {string} [base] The address below which a removed object has its logs.
  * @returns {View}
  */
-function listPage(options, rows, texts) {
-  const [title, list] = [options.name, table(options)];
-  const update = () => list.update([...rows()].filter((row) => search.matches(...texts(row))));
+function listPage(options, rows, texts, base) {
+  const [title, list, link] = [options.name, table(options), h("a", { class: "removed" })];
+  const update = () => {
+    const [found, name] = [[...rows()].filter((row) => search.matches(...texts(row))), parameter("filter").trim()];
+    list.update(found);
+    show(link, Boolean(base && name));
+    text(link, `If ${name} was removed, open its logs`);
+    attribute(link, "href", `${base}/${encodeURIComponent(name)}/logs`);
+  };
   const search = filter(`Filter ${title.toLowerCase()}`, update);
-  const element = h("div", {}, h("div", { class: "head" }, h("h1", {}, title), search.element), list.element);
+  const element = h("div", {}, h("div", { class: "head" }, h("h1", {}, title), search.element), list.element, link);
   return { element, update, title };
 }
 
@@ -48,8 +56,8 @@ export const SERVICES = {
     textColumn("Name", (service) => service.name),
     stateColumn(serviceState),
     barColumn("Tasks", (service) => {
-      const { running, desired } = countTasks(service);
-      return [running, desired, desired ? `${running} of ${desired}` : "none", serviceState(service)[0]];
+      const { running, desired, text } = countsOf(service);
+      return [running, desired, text, serviceState(service)[0]];
     }),
     textColumn("Image", (service) => service.image),
     numberColumn("CPU", ({ id }) => loadOf(id).cpu, processors),
@@ -65,6 +73,7 @@ export const services = () =>
     SERVICES,
     () => swarm.services.values(),
     (service) => [service.name, service.image, service.stack, serviceState(service)[1]],
+    "#/services",
   );
 
 /** @type {TableOptions<SwarmNode>} */
@@ -125,7 +134,7 @@ const STACKS = {
   columns: [
     textColumn("Name", (stack) => stack.id),
     stateColumn((stack) => stackState(stack.id, stack.services)),
-    numberColumn("Tasks", (stack) => stack.services.reduce((sum, service) => sum + countTasks(service).running, 0)),
+    numberColumn("Tasks", (stack) => stack.services.reduce((sum, service) => sum + countsOf(service).running, 0)),
     servicesColumn((stack) => stack.services),
   ],
   address: (stack) => stackAddress(stack.id),
@@ -137,41 +146,5 @@ export const stacks = () =>
     STACKS,
     () => [...servicesByStack()].map(([id, services]) => ({ id, services })),
     (stack) => [stack.id, ...stack.services.map(({ name }) => name)],
+    "#/stacks",
   );
-
-/** @param {SwarmEvent} event */
-function eventRow(event) {
-  const [tone, name, description] = describeEvent(event);
-  const time = h("time", { datetime: new Date(event.time * 1000).toISOString() }, clock(event.time * 1000));
-  return {
-    element: h("li", { class: `state ${tone}` }, h("i"), time, h("span", {}, h("b", {}, name), " ", description)),
-  };
-}
-
-/** @returns {Widget<SwarmEvent[]>} */
-export function eventList() {
-  const list = keyed(h("ol", { class: "events" }), eventRow, (event) => event);
-  const none = h("p", { class: "empty" }, "No matching events in the last hour.");
-  return {
-    element: h("div", {}, list.element, none),
-    update(events) {
-      list.update(events);
-      show(none, !events.length);
-    },
-  };
-}
-
-/** @returns {View} */
-export function events() {
-  const [list, count] = [eventList(), h("span", { class: "dim" })];
-  /** @param {Delta} [delta] */
-  const update = (delta) => {
-    if (delta && !delta.events) return;
-    const found = swarm.events.filter((event) => search.matches(...describeEvent(event)));
-    list.update(found);
-    text(count, many(found.length, "event"));
-  };
-  const search = filter("Filter events", () => update());
-  const head = h("div", { class: "head" }, h("h1", {}, "Events"), count, search.element);
-  return { element: h("div", {}, head, list.element), update, title: "Events" };
-}

@@ -1,7 +1,8 @@
 // Routing, the sidebar, keyboard shortcuts and announcements for screen readers.
-import { attribute, find, show, text } from "./dom.js";
+import { attribute, find, prose, show, text } from "./dom.js";
+import { events } from "./events.js";
 import { followSwarm, servicesByStack, swarm } from "./feed.js";
-import { events, networks, nodes, services, stacks } from "./lists.js";
+import { networks, nodes, services, stacks } from "./lists.js";
 import { node } from "./node.js";
 import { overview } from "./overview.js";
 import { allProblems } from "./problems.js";
@@ -28,7 +29,7 @@ let view;
 /** Opens the page that the address names, such as `#/services/ID/logs`. */
 function open() {
   if (!swarm.isLoaded) return;
-  const [, kind = "", id, tab] = location.hash.split("/");
+  const [, kind = "", id, tab] = location.hash.split("?")[0].split("/");
   const isFirst = !view;
   view?.close?.();
   view = (id ? DETAILS.get(kind)?.(decode(id), tab) : LISTS.get(kind)?.()) ?? overview();
@@ -66,11 +67,12 @@ function update(delta) {
 }
 
 function updateConnection() {
+  // A browser does not tell why a websocket has failed, but the request for the status does.
   const warning = swarm.error
-    ? `This page is not up to date: ${swarm.error}`
+    ? `This page is not up to date: ${(!status.report && status.error) || swarm.error}`
     : status.error && `Problems and service states are unknown: ${status.error}`;
   const isLive = !warning && swarm.isLoaded && Boolean(status.report);
-  text(banner, warning);
+  prose(banner, warning);
   show(banner, Boolean(warning));
   // This turns everything green to grey.
   document.body.classList.toggle("stale", !isLive);
@@ -107,7 +109,7 @@ function announceChanges() {
 /** @param {1 | -1} direction */
 function focusRow(direction) {
   const rows = [...main.querySelectorAll("a")].filter((link) =>
-    link.matches("td:first-child a, .problems [href], .nodes h3 a"),
+    link.matches("td:first-child a, .problems li > [href], .nodes h3 a"),
   );
   const index = rows.findIndex((row) => row === document.activeElement);
   const next = rows[index < 0 ? (direction > 0 ? 0 : rows.length - 1) : index + direction];

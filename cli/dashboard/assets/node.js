@@ -1,5 +1,5 @@
 // A node's page.
-import { buttons, setAvailability } from "./actions.js";
+import { buttons, propose } from "./actions.js";
 import { usageCharts } from "./charts.js";
 import { h } from "./dom.js";
 import { nodeName, serviceName, swarm, tasksOn } from "./feed.js";
@@ -12,9 +12,9 @@ import { memory, number, processors, size } from "./words.js";
 
 /** @type {import("./actions.js").Action<SwarmNode>[]} */
 const ACTIONS = [
-  ["Drain", (node) => node.availability !== "drain", (node) => setAvailability(node, "drain")],
-  ["Pause", (node) => node.availability === "active", (node) => setAvailability(node, "pause")],
-  ["Activate", (node) => node.availability !== "active", (node) => setAvailability(node, "active")],
+  ["Drain", (node) => node.availability !== "drain", ({ id, name }) => propose("Drain", name, { id, action: "drain" })],
+  ["Pause", (node) => node.availability === "active", ({ id, name }) => propose("Pause", name, { id, action: "pause" })],
+  ["Activate", (node) => node.availability !== "active", ({ id, name }) => propose("Activate", name, { id, action: "activate" })],
 ];
 
 /**

@@ -1,8 +1,8 @@
 // The first page: totals, problems, the tasks on each node, and recent events.
 import { attribute, h, keyed, show, svg, text } from "./dom.js";
+import { eventList } from "./events.js";
 import {
   RECENT_LOADS_MAX,
-  countTasks,
   isAlive,
   loadOf,
   nodeName,
@@ -12,19 +12,14 @@ import {
   tasksOn,
   totalLoad,
 } from "./feed.js";
-import { SERVICES, eventList } from "./lists.js";
+import { SERVICES } from "./lists.js";
 import { badge, bar } from "./parts.js";
 import { allProblems } from "./problems.js";
-import { nodeState, serviceState, status, taskState } from "./status.js";
+import { countsOf, nodeState, serviceState, status, taskState } from "./status.js";
 import { compare, table } from "./table.js";
 import { many, memory, number, processors } from "./words.js";
 
 const EVENTS = 12;
-/** The steps that every task takes before it starts. Only the page of all events has them. */
-const ROUTINE = ["new", "pending", "assigned", "accepted", "preparing", "ready", "starting"];
-
-/** @param {SwarmEvent} event */
-const isNotable = ({ Type, Action, Actor }) => Type !== "task" || !ROUTINE.includes(Action) || Actor?.Attributes?.error;
 
 /** @returns {View} */
 export function overview() {
@@ -35,7 +30,7 @@ export function overview() {
     cpu: stat("CPU", "#/nodes"),
     memory: stat("Memory", "#/nodes"),
   };
-  const [problems, events] = [allProblems(), eventList()];
+  const [problems, events] = [allProblems(), eventList("1", () => true, EVENTS)];
   const changing = table({ ...SERVICES, columns: SERVICES.columns.slice(0, 4) });
   const inProgress = h("section", {}, h("h2", {}, "In progress"), changing.element);
   const hint = h(
@@ -65,11 +60,12 @@ export function overview() {
 
   const updateCounts = () => {
     const services = [...swarm.services.values()];
-    const counts = services.map(countTasks);
+    const counts = services.map(countsOf);
     const sum = (/** @type {"running" | "desired"} */ key) => counts.reduce((sum, count) => sum + count[key], 0);
     const affected = status.report?.problems.map(({ serviceId }) => serviceId).filter(Boolean);
     const ready = [...swarm.nodes.values()].filter((node) => node.state === "ready");
-    stats.tasks.update(number(sum("running")), number(sum("desired")));
+    const total = (/** @type {"running" | "desired"} */ key) => (status.report?.counts ? number(sum(key)) : "?");
+    stats.tasks.update(total("running"), total("desired"));
     stats.services.update(status.report?.hasLeader ? number(new Set(affected).size) : "?", number(services.length));
     stats.nodes.update(number(ready.length), number(swarm.nodes.size));
     const busy = services.filter((service) => serviceState(service)[0] === "busy");
@@ -87,13 +83,12 @@ export function overview() {
     stats.cpu.plot("cpu", load.cpuCapacity);
     stats.memory.update(memory(load.memory), memory(load.memoryCapacity));
     stats.memory.plot("memory", load.memoryCapacity);
-    events.update(swarm.events.filter(isNotable).slice(0, EVENTS));
     cards.update([...swarm.nodes.values()].sort((a, b) => compare(a.name, b.name)));
     if (!delta) problems.update();
     // Most deltas only have loads.
     if (!delta || delta.nodes || delta.services || delta.tasks || delta.gone) updateCounts();
   };
-  return { element, update, title: "Overview" };
+  return { element, update, close: events.close, title: "Overview" };
 }
 
 /** A figure of the summary, optionally with a sparkline. @param {string} name @param {string} href */

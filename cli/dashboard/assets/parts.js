@@ -1,5 +1,6 @@
 // Small widgets that several pages use.
-import { attribute, h, keyed, show, text } from "./dom.js";
+import { parameter, setParameters } from "./address.js";
+import { attribute, h, keyed, prose, show, text } from "./dom.js";
 
 /** @param {string} name */
 export const stackAddress = (name) => `#/stacks/${encodeURIComponent(name)}`;
@@ -11,7 +12,7 @@ export function badge(initial = ["idle", ""]) {
   /** @param {State} state */
   const update = ([tone, label]) => {
     attribute(element, "class", `state ${tone}`);
-    text(caption, label);
+    prose(caption, label);
   };
   update(initial);
   return { element, update };
@@ -54,7 +55,7 @@ export function facts() {
     const content = h(href ? "a" : "span", { href });
     return {
       element: h("div", {}, h("dt", {}, name), h("dd", {}, content)),
-      update: ([, value]) => text(content, value),
+      update: ([, value]) => prose(content, value ?? ""),
     };
   };
   const { element, update } = keyed(h("dl", { class: "facts" }), create, ([name, , href]) => `${name} ${href}`);
@@ -68,7 +69,11 @@ export function filter(label, onInput) {
     placeholder: label,
     "aria-label": label,
     class: "filter",
-    on: { input: onInput },
+    value: parameter("filter"),
+  });
+  element.addEventListener("input", () => {
+    setParameters({ filter: element.value });
+    onInput();
   });
   /** @param {string[]} texts */
   const matches = (...texts) => {

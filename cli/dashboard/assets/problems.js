@@ -1,5 +1,8 @@
 // Lists of the leader's problems.
-import { attribute, h, keyed, show, text } from "./dom.js";
+import { ROLL_BACK, buttons } from "./actions.js";
+import { attribute, h, keyed, prose, show, text } from "./dom.js";
+import { swarm } from "./feed.js";
+import { printable } from "./logs.js";
 import { badge, notices, stackAddress } from "./parts.js";
 import { status } from "./status.js";
 import { dateTime } from "./words.js";
@@ -29,9 +32,9 @@ function addressOf({ objectType, serviceId, nodeId, stack }) {
 function problemRow() {
   const [kind, name, since] = [badge(), h("a"), h("span", { class: "dim" })];
   const [cause, remedy] = [h("p"), h("p", { class: "dim" })];
-  let shownRemedy = "";
+  const [log, logs, actions] = [h("pre"), h("a", {}, "Logs"), buttons([ROLL_BACK])];
   return {
-    element: h("li", {}, kind.element, name, since, cause, remedy),
+    element: h("li", {}, kind.element, name, since, cause, log, remedy, h("p", { class: "row" }, logs, actions.element)),
     update(problem) {
       kind.update([toneOf(problem), problem.kind]);
       text(name, problem.object);
@@ -42,12 +45,16 @@ function problemRow() {
           .filter(Boolean)
           .join(", "),
       );
-      text(cause, problem.cause);
-      if (shownRemedy === problem.remedy) return;
-      shownRemedy = problem.remedy;
-      remedy.replaceChildren(
-        ...shownRemedy.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part)),
-      );
+      prose(cause, problem.cause);
+      prose(remedy, problem.remedy);
+      text(log, problem.log?.map(printable).join("\n"));
+      show(log, Boolean(problem.log?.length));
+      const { serviceId, stack, objectType, causedByNode } = problem;
+      const owner = serviceId ? `#/services/${serviceId}` : stack && stackAddress(stack);
+      attribute(logs, "href", `${owner}/logs`);
+      show(logs, Boolean(owner));
+      const isOfVersion = !causedByNode && ["service", "stack", "route"].includes(objectType);
+      actions.update(isOfVersion ? { stack, service: swarm.services.get(serviceId) } : { stack: "" });
     },
   };
 }

@@ -1,42 +1,53 @@
 // A service's page.
-import { buttons, replaceTasks, scale, step } from "./actions.js";
+import { ROLL_BACK, buttons, propose, scale } from "./actions.js";
 import { usageCharts } from "./charts.js";
-import { h, show, text } from "./dom.js";
-import { countTasks, isAlive, nodeName, swarm } from "./feed.js";
+import { h, prose, show } from "./dom.js";
+import { isAlive, isRunning, nodeName, swarm } from "./feed.js";
 import { portsOf } from "./lists.js";
-import { logs } from "./logs.js";
-import { bar, facts, heading, notFound, stackAddress, tabs } from "./parts.js";
+import { logs, removed } from "./logs.js";
+import { bar, facts, heading, stackAddress, tabs } from "./parts.js";
 import { problemList } from "./problems.js";
 import { routeTable } from "./routes.js";
 import { serviceSpec } from "./spec.js";
-import { serviceProblems, serviceState, status } from "./status.js";
+import { countsOf, serviceProblems, serviceState, status } from "./status.js";
 import { textColumn } from "./table.js";
 import { taskTable } from "./task.js";
 import { serviceVolumes } from "./volumes.js";
 import { many, memory, processors } from "./words.js";
 
+/** @param {Service} service */
+const isJob = ({ mode }) => mode === "cron" || mode.endsWith("job");
+
+/** @type {(verb: string, action: string) => (service: Service) => void} */
+const proposal = (verb, action) => (service) => propose(verb, service.name, { id: service.id, action });
+
+const [, mayRollBack, rollBack] = ROLL_BACK;
+
 /** @type {import("./actions.js").Action<Service>[]} */
 const ACTIONS = [
   ["Scale", (service) => service.replicas != null && !service.autoscaled, scale],
-  ["Replace tasks", () => true, replaceTasks],
-  ["Promote", (service) => service.update === "canary", (service) => step(service, "promote")],
+  ["Replace tasks", (service) => !isJob(service), proposal("Replace the tasks of", "restart")],
+  ["Run again", isJob, proposal("Run", "restart")],
+  ["Promote", (service) => service.update === "canary", proposal("Promote", "promote")],
   [
     "Roll back",
-    (service) => service.hasPrevious && service.update !== "rollback_started",
-    (service) => step(service, "roll_back"),
+    (service) => mayRollBack({ stack: service.stack, service }),
+    (service) => rollBack({ stack: service.stack, service }),
   ],
 ];
 
-/** @param {string} id @param {string} [tab] @returns {View} */
-export function service(id, tab) {
-  const [initial, up] = [swarm.services.get(id), "#/services"];
-  if (!initial) return notFound("service", up);
+/** @param {string} name Or an ID. @param {string} [tab] @returns {View} */
+export function service(name, tab) {
+  const initial = swarm.services.get(name) ?? [...swarm.services.values()].find((service) => service.name === name);
+  const up = "#/services";
+  if (!initial) return removed("service", name, ["Services", up]);
+  const { id } = initial;
   const actions = buttons(ACTIONS);
   const head = heading(["Services", up], initial.name, actions.element);
   const [problems, progress, details] = [problemList(() => serviceProblems(id)), updateProgress(), facts()];
   const panel = tabs(`${up}/${id}`, tab, {
     Tasks: () => serviceTasks(id),
-    Logs: () => logs(`/logs/${id}`, [initial]),
+    Logs: () => logs("service", id),
     Usage: () => usageCharts(`/services/${id}/usage`, "The sum of all tasks"),
     Spec: () => serviceSpec(id),
     Routes: () => routeTable((route) => route.ServiceID === id, "This service has no routes."),
@@ -47,12 +58,11 @@ export function service(id, tab) {
     problems.update();
     panel.update?.();
     if (!service) return head.update(["idle", "removed"]);
-    const { running, desired } = countTasks(service);
     head.update(serviceState(service));
     actions.update(service);
     progress.update(service);
     details.update([
-      ["Tasks", `${desired ? `${running} of ${desired}` : running} running${service.autoscaled ? ", autoscaled" : ""}`],
+      ["Tasks", countsOf(service).text],
       ["Image", service.image],
       ["Mode", service.mode],
       ["CPU", load && processors(load.cpu)],
@@ -74,11 +84,12 @@ function updateProgress() {
   return {
     element,
     update(service) {
-      const { updated, desired } = countTasks(service);
+      const running = (swarm.tasksByService.get(service.id) ?? []).filter(isRunning);
+      const [updated, { desired }] = [running.filter((it) => it.version >= service.version).length, countsOf(service)];
       const verb = service.update.startsWith("rollback") ? "rolled back" : "updated";
       show(element, !["", "completed", "rollback_completed"].includes(service.update));
       progress.update(updated, desired, `${updated} of ${many(desired, "task")} ${verb}`, serviceState(service)[0]);
-      text(message, service.updateMessage);
+      prose(message, service.updateMessage);
     },
   };
 }

@@ -1,5 +1,5 @@
 // A service's spec, and the differences between releases. The server withholds values that may be credentials.
-import { h, text } from "./dom.js";
+import { h, prose, text } from "./dom.js";
 import { swarm } from "./feed.js";
 import { poll } from "./http.js";
 import { notices } from "./parts.js";
@@ -101,13 +101,18 @@ const DIFF_COLUMNS = [
   { title: "After", text: ({ field, after }) => formatValue(field, after) },
 ];
 
-/** @param {DiffStep[]} steps */
-function renderDiff(steps) {
-  if (!steps.length) return [h("p", { class: "empty" }, "The releases do not differ.")];
-  return steps.map(({ kind, name, action, changes }) =>
+/** The steps of a plan, or the differences between two releases. @param {DiffStep[]} steps */
+export function renderSteps(steps) {
+  return steps.flatMap(({ kind, name, action, changes, tasks, refused }) => [
     section(`${kind} ${name}: ${ACTIONS[action] ?? action}`, DIFF_COLUMNS, changes),
-  );
+    ...(tasks.length ? [h("p", {}, `Stops and replaces ${tasks.join(", ")}.`)] : []),
+    ...(refused ? [prose(h("p", { class: "wrong" }), `Refused: ${refused}`)] : []),
+  ]);
 }
+
+/** @param {DiffStep[]} steps */
+const renderDiff = (steps) =>
+  steps.length ? renderSteps(steps) : [h("p", { class: "empty" }, "The releases do not differ.")];
 
 /** @param {string} id */
 export const serviceSpec = (id) =>

@@ -1,9 +1,10 @@
 // A stack's page.
+import { ROLL_BACK, buttons } from "./actions.js";
 import { h, keyed, show } from "./dom.js";
 import { servicesByStack } from "./feed.js";
 import { poll } from "./http.js";
 import { SERVICES } from "./lists.js";
-import { logs } from "./logs.js";
+import { logs, removed } from "./logs.js";
 import { heading, notices, stackAddress, tabs } from "./parts.js";
 import { problemList } from "./problems.js";
 import { releaseDiff } from "./spec.js";
@@ -26,8 +27,7 @@ const COLUMNS = [
   {
     title: "Message",
     kind: "wide",
-    text: ({ rollbackTo, message, error }) =>
-      [rollbackTo && `Rollback to ${rollbackTo}`, message, error].filter(Boolean).join("; "),
+    text: ({ rollbackTo, note, error }) => [rollbackTo && `Rollback to ${rollbackTo}`, note, error].filter(Boolean).join("; "),
   },
 ];
 
@@ -35,14 +35,17 @@ const COLUMNS = [
 export function stack(name, tab) {
   const [path, up] = [`/stacks/${encodeURIComponent(name)}`, "#/stacks"];
   const services = () => servicesByStack().get(name) ?? [];
-  const [head, problems] = [heading(["Stacks", up], name), problemList(() => stackProblems(name))];
+  if (!services().length && !stackProblems(name).length) return removed("stack", name, ["Stacks", up]);
+  const actions = buttons([ROLL_BACK]);
+  actions.update({ stack: name });
+  const [head, problems] = [heading(["Stacks", up], name, actions.element), problemList(() => stackProblems(name))];
   const panel = tabs(stackAddress(name), tab, {
     Services() {
       const { element, update } = table(SERVICES);
       return { element, update: () => update(services()) };
     },
     Releases: () => releases(path),
-    Logs: () => logs(`${path}/logs`, services()),
+    Logs: () => logs("stack", name),
   });
   const update = () => {
     head.update(stackState(name, services()));
@@ -67,7 +70,7 @@ function releaseMenu(name, change) {
 }
 
 /**
- * The releases, and the differences between two of them: at first the last two.
+ * The releases, and the differences between two of them. Until the user chooses, those are the newest and the last good one before it.
  * @param {string} path
  * @returns {Panel}
  */
@@ -88,7 +91,12 @@ function releases(path) {
     [diff, shownAddress] = [releaseDiff(address), address];
     output.replaceChildren(diff.element);
   };
-  const [from, to] = [releaseMenu("from", compare), releaseMenu("to", compare)];
+  let hasChosen = false;
+  const choose = () => {
+    hasChosen = true;
+    compare();
+  };
+  const [from, to] = [releaseMenu("from", choose), releaseMenu("to", choose)];
   const menus = h(
     "div",
     { class: "row tools" },
@@ -103,7 +111,8 @@ function releases(path) {
     warnings.update(modified.length ? [`Changed by hand since the last release: ${modified.join(", ")}`] : []);
     show(section, releases.length > 1);
     if (releases.length < 2) return;
-    if (!diff) [from.select.selectedIndex, to.select.selectedIndex] = [releases.length - 2, releases.length - 1];
+    const lastGood = releases.slice(0, -1).findLastIndex(({ state }) => state === "succeeded");
+    if (!hasChosen) [from.select.selectedIndex, to.select.selectedIndex] = [Math.max(0, lastGood), releases.length - 1];
     compare();
   };
   const stop = poll(`${path}/releases`, REFRESH, onResponse, (error) =>

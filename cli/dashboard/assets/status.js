@@ -51,6 +51,9 @@ export const nodeProblems = (id) => byNode.get(id) ?? [];
 /** @param {string} name */
 export const stackProblems = (name) => byStack.get(name) ?? [];
 
+/** The counts of `service ls`. @param {Service} service */
+export const countsOf = ({ id }) => status.report?.counts?.[id] ?? { running: 0, desired: 0, text: "–" };
+
 /** The sort order of states. */
 export const RANK = { bad: 0, warn: 1, busy: 2, good: 3, idle: 4 };
 

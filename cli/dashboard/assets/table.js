@@ -1,5 +1,5 @@
 // Sortable tables that are updated row by row.
-import { attribute, h, keyed, show, text } from "./dom.js";
+import { attribute, h, keyed, prose, show, text } from "./dom.js";
 import { badge, bar } from "./parts.js";
 import { RANK } from "./status.js";
 import { number } from "./words.js";
@@ -76,6 +76,7 @@ function tableRow(columns, address) {
     element.append(cell);
     return (/** @type {T} */ row) => {
       if (widget) widget.update(row);
+      else if (column.kind === "wide") prose(link ?? cell, String(column.text?.(row) ?? ""));
       else text(link ?? cell, column.text?.(row));
       if (link) attribute(link, "href", address?.(row));
     };

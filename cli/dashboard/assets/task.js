@@ -1,8 +1,8 @@
 // A task's page, and tables of tasks.
 import { h } from "./dom.js";
 import { nodeName, serviceName, swarm, taskName } from "./feed.js";
-import { logs } from "./logs.js";
-import { facts, heading, notFound, tabs } from "./parts.js";
+import { logs, removed } from "./logs.js";
+import { facts, heading, tabs } from "./parts.js";
 import { shell } from "./shell.js";
 import { taskState } from "./status.js";
 import { numberColumn, stateColumn, table, textColumn } from "./table.js";
@@ -27,11 +27,11 @@ export const taskTable = (owner) =>
 /** @param {string} id @param {string} [tab] @returns {View} */
 export function task(id, tab) {
   const initial = swarm.tasks.get(id);
-  if (!initial) return notFound("task", "#/services");
+  if (!initial) return removed("task", id, ["Services", "#/services"]);
   const [title, up] = [taskName(initial), `#/services/${initial.service}`];
   const [head, details] = [heading([serviceName(initial.service), up], title), facts()];
   const panel = tabs(`#/tasks/${id}`, tab, {
-    Logs: () => logs(`/logs/${id}`),
+    Logs: () => logs("task", id),
     ...(swarm.about.mayChange && { Shell: () => shell(id) }),
   });
   const update = () => {

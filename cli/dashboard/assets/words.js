@@ -85,12 +85,18 @@ function images(before = "", now = "") {
   );
 }
 
-/** An event's tone, subject and description. @param {SwarmEvent} input @returns {[Tone, string, string]} */
-export function describeEvent({ Type: kind, Action: action, Actor: { Attributes: attributes = {} } = {} }) {
-  const name =
-    kind === "container" || kind === "task"
-      ? (attributes.name ?? "").split(".").slice(0, 2).join(".")
-      : attributes.name;
+/**
+ * An event's tone, subject and description.
+ * @param {SwarmEvent} input
+ * @param {(id: string) => string | undefined} nameOfNode
+ * @returns {[Tone, string, string]}
+ */
+export function describeEvent(input, nameOfNode) {
+  const { Type: kind, Action: action, Actor: { ID: id = "", Attributes: attributes = {} } = {} } = input;
+  // A global service's task has its node's ID in place of a slot. A node has no name yet when it joins.
+  const [service, slot = ""] = (attributes.name ?? "").split(".");
+  const taskName = `${service}.${nameOfNode(slot) ?? slot}`;
+  const name = kind === "container" || kind === "task" ? taskName : attributes.name || nameOfNode(id) || id.slice(0, 12);
   const at = attributes.node ? ` on ${attributes.node}` : "";
   const because = attributes.error ? `: ${attributes.error}` : "";
   switch (`${kind} ${action}`) {
@@ -111,7 +117,6 @@ export function describeEvent({ Type: kind, Action: action, Actor: { Attributes:
     case "config create":
       return ["busy", name, kind === "node" ? "joined the swarm" : `${kind} created`];
   }
-  if (kind === "notice") return ["warn", "", action];
   if (kind === "container")
     return [action.includes("un") ? "bad" : "good", name, `is ${action.split(": ")[1] ?? action}${at}`];
   if (kind === "task")

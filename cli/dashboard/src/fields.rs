@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use skep_engine::stacks::Change;
 
-const HIDDEN: &str = "(hidden)";
+use crate::redaction::HIDDEN;
 
 /// Values in or below these fields are hidden. Compose files interpolate passwords into all of them.
 const SENSITIVE_FIELDS: [&str; 11] =

@@ -102,7 +102,7 @@ impl Guard {
             };
         };
         let bearer_token = get_header(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-        // Browsers cannot set headers for event streams and websockets, so the token may be in the query.
+        // Browsers cannot set headers for websockets, so the token may be in the query.
         let params = uri.query().into_iter().flat_map(|query| query.split('&'));
         let mut candidate_tokens =
             bearer_token.into_iter().chain(params.filter_map(|param| param.strip_prefix("token=")));

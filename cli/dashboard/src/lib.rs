@@ -1,14 +1,14 @@
 //! The web dashboard: a live view of the swarm, with optional actions that change it.
 //!
 //! ```text
-//! managers ──one watch──→ hub → snapshot and deltas ──server-sent events──→ pages
-//! page → guard → status, specs, usage, logs, changes, a shell → managers
+//! managers ──one watch──→ hub → snapshot and deltas ──feed──→ redaction → pages
+//! page → guard → status, specs, usage, events, logs, changes, a shell → managers
 //! ```
 //!
 //! Invariants:
 //! - **The managers are not queried while no page is open**, and all pages share one watch and one status request.
-//! - Only the swarm's leader decides what counts as a problem. Without a current report from the leader, a page shows nothing in green.
-//! - Without `--allow-changes`, the server rejects changes and reveals no variables, whatever the page shows.
+//! - A page decides nothing: problems, states, counts and plans are the engine's. Without a current report from the leader, a page shows nothing in green.
+//! - Without `--allow-changes`, the server rejects changes and redacts every response, whatever the page shows.
 //! - The page loads nothing from other origins, and other origins get nothing from it.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit)]
@@ -16,12 +16,15 @@
 mod assets;
 mod certificate;
 mod changes;
+mod events;
 mod failure;
+mod feed;
 mod fields;
 mod guard;
 mod http_routes;
 mod hub;
 mod logs;
+mod redaction;
 mod shell;
 mod snapshot;
 mod specs;
@@ -35,21 +38,19 @@ pub use guard::Token;
 use std::pin::pin;
 use std::sync::Arc;
 
-use axum::body::{Body, Bytes};
-use axum::extract::State;
-use axum::http::{HeaderValue, header};
-use axum::middleware::from_fn_with_state;
-use axum::response::{IntoResponse, Response};
+use axum::Router;
+use axum::middleware::{from_fn_with_state, map_response};
 use axum::routing::get;
-use axum::{BoxError, Router};
-use futures::{Stream, StreamExt};
-use serde::Serialize;
 use skep_api::{Listening, ServeError, ServeOptions};
 use skep_engine::Engine;
+use skep_image::{PullError, PullOptions};
 use tokio_util::sync::CancellationToken;
 
 use self::guard::Guard;
 use self::hub::Hub;
+
+/// Reads the registry settings and logins, with which a change checks its images.
+pub type LoadPullOptions = fn() -> Result<PullOptions, PullError>;
 
 /// The dashboard's configuration.
 #[derive(Debug)]
@@ -60,6 +61,8 @@ pub struct Dashboard {
     pub may_change: bool,
     /// The token that clients must send; `None` if the socket itself restricts access.
     pub token: Option<Token>,
+    /// Called for each change.
+    pub load_pull_options: LoadPullOptions,
 }
 
 /// State shared by the request handlers.
@@ -67,6 +70,7 @@ pub struct Dashboard {
 struct AppState {
     engine: Engine,
     may_change: bool,
+    load_pull_options: LoadPullOptions,
     hub: Arc<Hub>,
     status: Arc<status::StatusCache>,
     stopping: CancellationToken,
@@ -82,18 +86,19 @@ pub async fn serve(
     options: &ServeOptions,
     shutdown_signal: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    let Dashboard { engine, may_change, token } = dashboard;
+    let Dashboard { engine, may_change, token, load_pull_options } = dashboard;
     let run_root = engine.roots().run_root.clone();
     let update_hub = Arc::new(Hub::new(engine.clone(), may_change));
     let state = AppState {
         engine,
         may_change,
+        load_pull_options,
         hub: Arc::clone(&update_hub),
         status: Arc::default(),
         stopping: CancellationToken::new(),
     };
     let shutdown_token = state.stopping.clone();
-    // The event streams to the browsers would never end by themselves, so shutdown has to cancel them.
+    // The feeds to the browsers would never end by themselves, so shutdown has to cancel them.
     let shutdown_signal = async {
         shutdown_signal.await;
         shutdown_token.cancel();
@@ -108,42 +113,19 @@ pub async fn serve(
 }
 
 fn routes(state: AppState) -> Router {
-    Router::new()
-        .route("/feed", get(stream_swarm_updates))
-        .route("/logs/{id}", get(logs::stream_service_or_task_logs))
+    let router = Router::new()
+        .route("/feed", get(feed::open_feed))
+        .route("/events", get(events::list_events))
         .route("/status", get(status::get_status))
         .route("/nodes/{id}/usage", get(usage::get_node_usage))
         .route("/services/{id}/usage", get(usage::get_service_usage))
         .route("/services/{id}/spec", get(specs::get_service_spec))
         .route("/stacks/{name}/releases", get(specs::list_releases))
         .route("/stacks/{name}/diff/{from}/{to}", get(specs::diff_releases))
-        .route("/stacks/{name}/logs", get(logs::stream_stack_logs))
         .route("/routes/{name}/usage", get(usage::get_route_usage))
         .route("/routes", get(http_routes::list_routes))
         .route("/volumes", get(volumes::list_volumes))
         .merge(changes::routes(state.may_change))
-        .fallback(assets::serve_asset)
-        .with_state(state)
-}
-
-/// `GET /feed`: a snapshot of the swarm, then its changes.
-async fn stream_swarm_updates(State(state): State<AppState>) -> Response {
-    sse_response(state.hub.subscribe_to_updates(), state.stopping)
-}
-
-/// A server-sent events response.
-fn sse_response<S, E>(events: S, shutdown_token: CancellationToken) -> Response
-where
-    S: Stream<Item = Result<Bytes, E>> + Send + 'static,
-    E: Into<BoxError> + 'static,
-{
-    let events = events.take_until(shutdown_token.cancelled_owned());
-    ([(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"))], Body::from_stream(events)).into_response()
-}
-
-/// Encodes one server-sent event.
-fn encode_sse_event(name: &str, data: &impl Serialize) -> Bytes {
-    // Compact JSON contains no line breaks, so it fits in one `data:` line.
-    let data = serde_json::to_string(data).unwrap_or_default();
-    format!("event: {name}\ndata: {data}\n\n").into()
+        .fallback(assets::serve_asset);
+    if state.may_change { router } else { router.layer(map_response(redaction::redact_response)) }.with_state(state)
 }

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::stacks::{Release, describe_release_failures, release_state_name};
+use skep_engine::stacks::{Plan, Release, Step, describe_release_failures, release_state_name};
 
 use crate::AppState;
 use crate::failure::Result;
@@ -72,7 +72,7 @@ fn encode_release(release: &Release) -> Value {
         "state": release_state_name(release.state()),
         "time": release.started_at_ns / 1_000_000,
         "account": options.account,
-        "message": options.message,
+        "note": options.message,
         "rollbackTo": options.rollback_to,
         "error": describe_release_failures(release),
     })
@@ -85,9 +85,14 @@ pub(crate) async fn diff_releases(
     visibility: Visibility,
 ) -> Result<Json<Value>> {
     let release_diff = state.engine.swarm().await?.diff_releases(&stack, from_release, Some(to_release)).await?;
-    let diff_steps = release_diff.steps.iter().map(|step| {
+    Ok(Json(encode_steps(&release_diff, visibility)))
+}
+
+pub(crate) fn encode_steps(plan: &Plan, visibility: Visibility) -> Value {
+    let steps = plan.steps.iter().map(|step| {
+        let Step { kind, name, action, tasks, refused, .. } = step;
         let changes: Value = step.changes.iter().flat_map(|change| list_changes(change, visibility)).collect();
-        json!({ "kind": step.kind, "name": step.name, "action": step.action, "changes": changes })
+        json!({ "kind": kind, "name": name, "action": action, "changes": changes, "tasks": tasks, "refused": refused })
     });
-    Ok(Json(diff_steps.collect()))
+    steps.collect()
 }

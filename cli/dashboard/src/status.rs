@@ -1,6 +1,7 @@
 //! Serves the swarm leader's status report to the dashboard: problems, service states and disk reports. Browsers poll the report separately
 //! from the live update stream, because that stream needs a Raft quorum.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -10,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use skep_engine::Engine;
 use skep_engine::error::chain_of;
+use skep_engine::services::ListServices;
 use skep_engine::swarm::status::{GetStatusResponse, Problem};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -39,8 +41,9 @@ async fn fetch_status(engine: &Engine) -> (Instant, StatusCode, Bytes) {
     let failure_response = |message: String| (StatusCode::SERVICE_UNAVAILABLE, json!({ "message": message }));
     let (code, body) = match timeout(TIMEOUT, engine.swarm_status(true)).await {
         Ok(Ok(status)) => {
-            let mut body = encode_status(&status);
+            let mut body = encode_status(&status, &engine.problem_logs(&status.problems).await);
             if status.time_ns != 0 {
+                body["counts"] = json!(timeout(TIMEOUT, count_tasks(engine)).await.unwrap_or_default());
                 body["alertTargets"] = json!(timeout(TIMEOUT, list_alert_targets(engine)).await.unwrap_or_default());
             }
             (StatusCode::OK, body)
@@ -53,13 +56,23 @@ async fn fetch_status(engine: &Engine) -> (Instant, StatusCode, Bytes) {
     (Instant::now(), code, body.to_string().into())
 }
 
+/// The counts of `service ls`, by service ID; `None` if the leader does not say.
+async fn count_tasks(engine: &Engine) -> Option<Value> {
+    let services = engine.swarm().await.ok()?.list_services(&ListServices::default()).await.ok()?;
+    let counts = services.into_iter().map(|service| {
+        let (text, counts) = (service.replica_counts(), service.service_status.unwrap_or_default());
+        (service.id, json!({ "running": counts.running_tasks, "desired": counts.desired_tasks, "text": text }))
+    });
+    Some(counts.collect())
+}
+
 /// The names of the targets that get alerts; `None` if the leader does not say.
 async fn list_alert_targets(engine: &Engine) -> Option<Vec<String>> {
     let config = engine.swarm().await.ok()?.alert_config().await.ok()?;
     Some(config.targets.into_iter().filter(|target| !target.format.is_empty()).map(|target| target.name).collect())
 }
 
-fn encode_status(status: &GetStatusResponse) -> Value {
+fn encode_status(status: &GetStatusResponse, logs: &BTreeMap<String, Vec<String>>) -> Value {
     let services =
         status.services.iter().map(|(id, summary)| (id, json!({ "state": summary.state, "detail": summary.detail })));
     let disks = status.nodes.iter().map(|(id, health)| {
@@ -76,7 +89,7 @@ fn encode_status(status: &GetStatusResponse) -> Value {
         (id, disks.collect::<Value>())
     });
     json!({
-        "problems": status.problems.iter().map(encode_problem).collect::<Value>(),
+        "problems": status.problems.iter().map(|it| encode_problem(it, logs.get(&it.task_id))).collect::<Value>(),
         "hasLeader": status.time_ns != 0,
         "unchecked": status.unchecked,
         "services": services.collect::<Value>(),
@@ -84,7 +97,7 @@ fn encode_status(status: &GetStatusResponse) -> Value {
     })
 }
 
-fn encode_problem(problem: &Problem) -> Value {
+fn encode_problem(problem: &Problem, log: Option<&Vec<String>>) -> Value {
     json!({
         "kind": problem.kind,
         "objectId": problem.object_id,
@@ -92,6 +105,8 @@ fn encode_problem(problem: &Problem) -> Value {
         "objectType": problem.object_type,
         "cause": problem.cause,
         "remedy": problem.remedy,
+        "log": log,
+        "causedByNode": problem.caused_by_node,
         "since": problem.since_ns / 1_000_000,
         "stack": problem.stack,
         "nodeId": problem.node_id,

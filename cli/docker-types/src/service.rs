@@ -60,6 +60,36 @@ pub struct Service {
 }
 
 impl Service {
+    /// The counts of `service ls`, as `2/3 (max 1 per node) (autoscale 2-10)`, or as `1/2 (3/5 completed)` for a job.
+    pub fn replica_counts(&self) -> String {
+        let task_counts = self.service_status.clone().unwrap_or_default();
+        let (mode, placement) = (&self.spec.mode, self.spec.task_template.placement.as_ref());
+        let max_per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
+        let completed_count = task_counts.completed_tasks;
+        let suffix = match &mode.replicated_job {
+            Some(job) => format!(" ({completed_count}/{} completed)", job.total_completions.unwrap_or_default()),
+            // Completed tasks no longer count as desired.
+            None if mode.is_job() => {
+                format!(" ({completed_count}/{} completed)", completed_count + task_counts.desired_tasks)
+            }
+            None if max_per_node > 0 => format!(" (max {max_per_node} per node)"),
+            None => String::new(),
+        };
+        let autoscale_suffix = self.spec.autoscale.as_ref().map(|limits| {
+            format!(
+                " (autoscale {}-{})",
+                limits.min_replicas.unwrap_or_default(),
+                limits.max_replicas.unwrap_or_default()
+            )
+        });
+        format!(
+            "{}/{}{suffix}{}",
+            task_counts.running_tasks,
+            task_counts.desired_tasks,
+            autoscale_suffix.unwrap_or_default()
+        )
+    }
+
     /// The user-assigned name.
     pub fn name(&self) -> &str {
         self.spec.name.as_deref().unwrap_or_default()

@@ -136,6 +136,12 @@ pub(crate) struct Create {
     /// Send no alerts, but a GET request at this interval while alerting works
     #[arg(long, value_name = "duration", value_parser = parse_nanoseconds)]
     pub heartbeat: Option<i64>,
+    /// Also send a message for each release of a stack
+    #[arg(long)]
+    pub releases: bool,
+    /// Only send what concerns this stack
+    #[arg(long, value_name = "string")]
+    pub stack: Option<String>,
     /// The secret that holds the webhook's URL (required)
     #[arg(long, value_name = "string")]
     pub url_secret: Option<String>,

@@ -42,9 +42,17 @@ pub(super) fn dispatch(node: &Node, command: Command) -> Result<i32> {
     })
 }
 
-async fn create_target(swarm: &Swarm, Create { format, heartbeat, url_secret, name }: Create) -> Result<()> {
+async fn create_target(swarm: &Swarm, args: Create) -> Result<()> {
+    let Create { format, heartbeat, releases, stack, url_secret, name } = args;
     let secret = url_secret.context("--url-secret is required: store the webhook's URL with `skep secret create`")?;
-    let request = CreateAlertTargetRequest { name: name.clone(), secret, format, heartbeat_ns: heartbeat };
+    let request = CreateAlertTargetRequest {
+        name: name.clone(),
+        secret,
+        format,
+        heartbeat_ns: heartbeat,
+        stack,
+        has_releases: releases,
+    };
     swarm.create_alert_target(request).await?;
     output::print_line(name)
 }
@@ -100,6 +108,8 @@ async fn list_targets(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
             "Name": target.name,
             "Format": target.format,
             "Heartbeat": if target.heartbeat_ns > 0 { display(target.heartbeat_ns) } else { String::new() },
+            "Stack": target.stack,
+            "Releases": target.has_releases,
             "Secret": target.secret,
             "State": target.state,
             "Error": target.error,
@@ -109,6 +119,8 @@ async fn list_targets(swarm: &Swarm, flags: &ListFlags) -> Result<()> {
         ("NAME", "Name"),
         ("FORMAT", "Format"),
         ("HEARTBEAT", "Heartbeat"),
+        ("STACK", "Stack"),
+        ("RELEASES", "Releases"),
         ("SECRET", "Secret"),
         ("STATE", "State"),
         ("ERROR", "Error"),

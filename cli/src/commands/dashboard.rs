@@ -27,6 +27,7 @@ struct DashboardListener {
 /// Implements `skep dashboard`.
 pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
     node.engine().require_root()?;
+    context::install_tls_provider();
     context::block_on(async {
         let swarm = node.engine().swarm().await?;
         let swarm_info = swarm.info().await?;
@@ -51,6 +52,7 @@ pub(super) fn serve_dashboard(node: &Node, args: &Dashboard) -> Result<i32> {
             engine: node.engine().clone(),
             may_change: args.allow_changes,
             token: listener.token,
+            load_pull_options: context::pull_options,
         };
         let shutdown = api::shutdown_signal()?;
         output::print(&listener.instructions)?;

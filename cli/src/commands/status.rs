@@ -1,6 +1,6 @@
 //! `skep status`: prints the swarm's problems.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -17,10 +17,18 @@ use crate::format::printable;
 const EXIT_PROBLEMS: i32 = 1;
 const EXIT_UNCHECKED: i32 = 2;
 
+/// The last log lines, by task ID.
+type Logs = BTreeMap<String, Vec<String>>;
+
 pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
     let mut filter = ProblemFilter::default();
     (filter.kinds, filter.stacks, filter.nodes) = (args.kind, args.stack, args.node);
-    let status = context::block_on(async { Ok(node.engine().list_problems(&filter).await?) })
+    let read_status = async {
+        let status = node.engine().list_problems(&filter).await?;
+        let logs = if args.quiet { Logs::new() } else { node.engine().problem_logs(&status.problems).await };
+        Ok((status, logs))
+    };
+    let (status, logs) = context::block_on(read_status)
         .map_err(|error| Failure { code: EXIT_UNCHECKED, ..failure::to_printable_failure(&error) })?;
     let code = match (status.problems.is_empty(), status.unchecked.is_empty()) {
         (false, _) => EXIT_PROBLEMS,
@@ -32,7 +40,7 @@ pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
         None if code == EXIT_UNCHECKED => output::print_line("No problems were found, but the check is incomplete.")?,
         None if code == 0 && filter == ProblemFilter::default() => output::print_line("No problems.")?,
         None if code == 0 => output::print_line("No matching problems.")?,
-        format => print_problems(&status, format)?,
+        format => print_problems(&status, &logs, format)?,
     }
     for skipped_check in &status.unchecked {
         eprintln!("WARNING: not checked: {}", printable::line(skipped_check));
@@ -40,12 +48,14 @@ pub(super) fn print_status(node: &Node, args: Status) -> Result<i32> {
     Ok(code)
 }
 
-fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()> {
+fn print_problems(status: &GetStatusResponse, logs: &Logs, format: Option<&str>) -> Result<()> {
+    let log_of = |problem: &Problem| logs.get(&problem.task_id).map_or(&[][..], Vec::as_slice);
     let problem_table = List {
         columns: &[("SINCE", "Since"), ("KIND", "Kind"), ("OBJECT", "Object"), ("DETAIL", "Detail")],
         extra_columns: &[
             ("CAUSE", "Cause"),
             ("REMEDY", "Remedy"),
+            ("LOG", "Log"),
             ("STARTED AT", "StartedAt"),
             ("TYPE", "ObjectType"),
             ("OBJECT ID", "ObjectID"),
@@ -55,10 +65,14 @@ fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()
             ("CAUSED BY NODE", "CausedByNode"),
             ("SILENCED", "Silenced"),
         ],
-        rows: status.problems.iter().map(|problem| problem_row(problem, status.time_ns)).collect(),
+        rows: status.problems.iter().map(|problem| problem_row(problem, log_of(problem), status.time_ns)).collect(),
     };
     problem_table.print(format, None)?;
     if format.is_none() {
+        for problem in status.problems.iter().filter(|problem| !log_of(problem).is_empty()) {
+            let lines: Vec<String> = log_of(problem).iter().map(|line| printable::line(line)).collect();
+            output::print_line(format!("\nLog of {}:\n  {}", printable::line(&problem.object), lines.join("\n  ")))?;
+        }
         let remedies = status.problems.iter().map(|it| printable::line(&format!("{}: {}", it.object, it.remedy)));
         let mut seen_remedies = BTreeSet::new();
         let remedies: Vec<String> = remedies.filter(|remedy| seen_remedies.insert(remedy.clone())).collect();
@@ -67,7 +81,7 @@ fn print_problems(status: &GetStatusResponse, format: Option<&str>) -> Result<()
     Ok(())
 }
 
-fn problem_row(problem: &Problem, now_ns: i64) -> Value {
+fn problem_row(problem: &Problem, log: &[String], now_ns: i64) -> Value {
     let start_time = timestamp(problem.since_ns);
     json!({
         "Since": start_time.map_or("-".to_owned(), |_| format_age(now_ns.saturating_sub(problem.since_ns) / SECOND_NS)),
@@ -79,6 +93,7 @@ fn problem_row(problem: &Problem, now_ns: i64) -> Value {
         "Detail": format!("{}{}", if problem.is_silenced { "(silenced) " } else { "" }, problem.cause),
         "Cause": problem.cause,
         "Remedy": problem.remedy,
+        "Log": log,
         "Stack": problem.stack,
         "NodeID": problem.node_id,
         "ServiceID": problem.service_id,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use hyper::StatusCode;
+use itertools::Itertools;
 
 use super::format::{self, Message};
 use super::settings::Settings;
@@ -19,6 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outcome {
+    /// When the release ended that the message was about.
+    pub(crate) release_ended_ns: Option<i64>,
     /// The version of the secret that holds the alert target's URL.
     pub(crate) url_version: u64,
     /// Why the delivery failed, or `None` if the alert target accepted the message.
@@ -31,8 +34,10 @@ impl Outcome {
     pub(crate) fn to_action(&self, view: &View, target_id: &str) -> Option<StoreAction> {
         let stored_target = view.record::<AlertTarget>(target_id)?;
         let confirmed_version = if self.error.is_none() { self.url_version } else { stored_target.confirmed_version };
-        let updated_target =
-            AlertTarget { error: self.error.clone().unwrap_or_default(), confirmed_version, ..stored_target.clone() };
+        let releases_sent_ns =
+            stored_target.releases_sent_ns.max(self.release_ended_ns.filter(|_| self.error.is_none()));
+        let error = self.error.clone().unwrap_or_default();
+        let updated_target = AlertTarget { error, confirmed_version, releases_sent_ns, ..stored_target.clone() };
         (updated_target != *stored_target).then(|| view.put_record(target_id, updated_target))
     }
 }
@@ -55,11 +60,13 @@ pub(crate) fn send(
         let response = clock.timeout(TIMEOUT, sender.send(request?)).await;
         response.map_err(|_| format!("no response within {} seconds", TIMEOUT.as_secs()))?
     };
+    let release_ended_ns = if let Message::Release(release) = message { Some(release.ended_at_ns) } else { None };
     Box::pin(async move {
-        match response.await {
-            Ok(WebhookResponse { status, retry_after }) => Outcome { url_version, error: refusal(status), retry_after },
-            Err(error) => Outcome { url_version, error: Some(error), retry_after: None },
-        }
+        let (error, retry_after) = match response.await {
+            Ok(WebhookResponse { status, retry_after }) => (refusal(status), retry_after),
+            Err(error) => (Some(error), None),
+        };
+        Outcome { url_version, error, retry_after, release_ended_ns }
     })
 }
 
@@ -83,8 +90,10 @@ pub(crate) fn are_alerts_undeliverable(view: &View) -> bool {
         let open_alerts = view.records::<Alert>().filter(|(_, alert)| alert.ended_ns.is_none());
         open_alerts.filter_map(|(_, alert)| alert.problem.as_ref()).any(|problem| problem.object_id == target.id)
     };
-    let mut targets = view.alert_targets().filter(|target| !is_heartbeat(target)).peekable();
-    targets.peek().is_some()
+    // A target for one stack does not hear that the others fail.
+    let targets = view.alert_targets().filter(|it| !is_heartbeat(it)).min_set_by_key(|it| !it.stack.is_empty());
+    !targets.is_empty()
         && targets
+            .into_iter()
             .all(|alert_target| (alert_target.is_paused || !alert_target.error.is_empty()) && has_alert(alert_target))
 }

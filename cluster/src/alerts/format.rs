@@ -6,8 +6,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::human::ellipsis;
 
+use super::releases;
 use super::tracker::{Notice, State};
-use crate::api::AlertFormat;
+use crate::api::{AlertFormat, Release};
 use crate::executor::WebhookRequest;
 use crate::store::alerts::alert_key;
 
@@ -35,6 +36,7 @@ const AFFECTED_NAMES_MAX: usize = 10;
 pub(crate) enum Message<'a> {
     Test,
     Alerts(&'a [Notice]),
+    Release(&'a Release),
 }
 
 pub(super) fn heartbeat(url: &str) -> WebhookRequest {
@@ -45,11 +47,21 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
     let (message_type, notices, summary) = match message {
         Message::Test => ("test", &[][..], "test message".to_owned()),
         Message::Alerts(notices) => ("alerts", *notices, summary(notices)),
+        Message::Release(release) => {
+            let (Release { stack, number, .. }, state) = (release, releases::state_name(release));
+            // The title is a header for ntfy, and is not escaped for Slack or Discord.
+            let stack = stack.replace(|c: char| !c.is_ascii_alphanumeric() && !"_.-".contains(c), "?");
+            ("release", &[][..], format!("release {number} of {stack} {state}"))
+        }
     };
     let title = format!("skep swarm {swarm_name}: {summary}");
     let text = |bytes_max: usize, escape: fn(&str) -> String| match message {
         Message::Test => "Alerts from this swarm will arrive here.".to_owned(),
         Message::Alerts(notices) => list(notices, bytes_max - FRAME_BYTES, escape),
+        Message::Release(release) => {
+            let text = releases::describe(release).iter().map(|line| escape(&single_line(line))).join("\n");
+            text[..text.floor_char_boundary(bytes_max - 2 * FRAME_BYTES)].to_owned()
+        }
     };
     let post_json = |url: &str, body: Value| WebhookRequest {
         url: url.to_owned(),
@@ -59,10 +71,12 @@ pub(super) fn request(format: AlertFormat, url: &str, swarm_name: &str, message:
     match format {
         AlertFormat::Json => {
             let alerts = Vec::from_iter(notices.iter().map(to_json));
-            post_json(
-                url,
-                json!({ "version": 1, "type": message_type, "swarm": swarm_name, "title": title, "alerts": alerts }),
-            )
+            let mut body =
+                json!({ "version": 1, "type": message_type, "swarm": swarm_name, "title": title, "alerts": alerts });
+            if let Message::Release(release) = message {
+                body["release"] = releases::to_json(release);
+            }
+            post_json(url, body)
         }
         AlertFormat::Slack => {
             let text = format!("{title}\n\n{}", text(SLACK_BYTES_MAX, escape_for_slack));

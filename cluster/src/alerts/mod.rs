@@ -2,6 +2,7 @@
 
 pub(crate) mod delivery;
 pub(crate) mod format;
+pub(crate) mod releases;
 pub(crate) mod schedule;
 pub(crate) mod settings;
 pub(crate) mod tracker;

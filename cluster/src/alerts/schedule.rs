@@ -40,7 +40,8 @@ impl Schedule {
         self.due_ns(self.started_ns.map_or(0, |started_ns| started_ns + interval_ns))
     }
 
-    fn due_ns(&self, scheduled_ns: i64) -> Option<i64> {
+    /// When a request that is scheduled for this time may start; `None` while another one runs.
+    pub(crate) fn due_ns(&self, scheduled_ns: i64) -> Option<i64> {
         (!self.is_sending).then(|| self.backoff.as_ref().map_or(scheduled_ns, |backoff| backoff.until_ns))
     }
 

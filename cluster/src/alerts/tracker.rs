@@ -9,9 +9,9 @@ use skep_common::duration::SECOND_NS;
 use skep_common::human::ellipsis;
 
 use super::settings::Settings;
-use crate::api::{Alert, Problem, StoreAction};
+use crate::api::{Alert, AlertTarget, Problem, StoreAction};
 use crate::problems::{Kind, row_of};
-use crate::store::alerts::{alert_key, is_heartbeat};
+use crate::store::alerts::{alert_key, is_heartbeat, wants_stack};
 use crate::store::{View, remove_record};
 
 /// The maximum number of ended alerts that are kept for a failing target. The oldest are dropped.
@@ -207,10 +207,13 @@ impl Tracker {
                 return true;
             }
             let is_silenced = problem.is_none_or(|problem| view.is_silenced(problem, now.wall_ns));
+            let stack = problem.map(|problem| problem.stack.clone()).unwrap_or_default();
             if let Some(alert) = alert {
                 alert.ended_ns = Some(now.wall_ns - absent_ns);
                 // Also notify the targets that never received the opening of this alert.
-                for target in view.alert_targets().filter(|it| !is_silenced && !is_heartbeat(it) && !it.is_paused) {
+                let targets =
+                    view.alert_targets().filter(|it| !is_heartbeat(it) && !it.is_paused && wants_stack(it, &stack));
+                for target in targets.filter(|_| !is_silenced) {
                     alert.notified_ns.entry(target.id.clone()).or_default();
                 }
             }
@@ -236,7 +239,10 @@ impl Tracker {
         // Use the absolute difference, so that a notification time in the future counts as overdue too.
         let time_since_notified =
             |alert: &Alert| alert.notified_ns.get(target_id).map(|notified_ns| now_ns.abs_diff(*notified_ns));
-        let affected_objects = self.listed.values().into_group_map_by(|problem| problem.caused_by_node.as_str());
+        let target = view.record::<AlertTarget>(target_id);
+        let is_of_target = |problem: &&Problem| target.is_none_or(|target| wants_stack(target, &problem.stack));
+        let affected_objects =
+            self.listed.values().filter(is_of_target).into_group_map_by(|it| it.caused_by_node.as_str());
         let (mut notices, mut is_reminder_due) = (Vec::new(), false);
         for (key, alert) in &self.alerts {
             let current_problem = self.listed.get(key).filter(|_| alert.ended_ns.is_none());
@@ -252,7 +258,10 @@ impl Tracker {
                 }
                 _ => continue,
             };
-            if state != State::Resolved && view.is_silenced(problem, now_ns) {
+            // A node's alert stands for those of the objects that it affects, so their stack's target gets it too.
+            let concerns_target = is_of_target(&problem)
+                || is_node_problem(problem) && affected_objects.contains_key(problem.object_id.as_str());
+            if state != State::Resolved && (!concerns_target || view.is_silenced(problem, now_ns)) {
                 continue;
             }
             is_reminder_due |= state == State::Ongoing && time_since_notified(alert) >= Some(repeat_ns);
@@ -308,7 +317,7 @@ fn delay_ns(view: &View, problem: &Problem) -> i64 {
 
 /// Strips health check output, which may contain credentials that must not leave the swarm. The errors of updates and releases quote a
 /// task's error, so the output can only be found by searching the text.
-fn without_health_output(cause: &str) -> &str {
+pub(super) fn without_health_output(cause: &str) -> &str {
     cause.split_inclusive("unhealthy container").next().unwrap_or_default()
 }
 
@@ -318,6 +327,7 @@ fn shortened(problem: &Problem) -> Problem {
         stack: problem.stack.chars().take(TEXT_CHARS_MAX).collect(),
         cause: ellipsis(without_health_output(&problem.cause), TEXT_CHARS_MAX),
         remedy: ellipsis(&problem.remedy, TEXT_CHARS_MAX),
+        task_id: String::new(),
         ..problem.clone()
     }
 }

@@ -12,6 +12,7 @@ use skep_common::duration::{SECOND_NS, nanoseconds, positive_duration};
 use super::{ControlService, propose_error_to_api};
 use crate::alerts::delivery::{Outcome, are_alerts_undeliverable};
 use crate::alerts::format::{JSON_NOTICES_MAX, Message};
+use crate::alerts::releases::next_release;
 use crate::alerts::schedule::Schedule;
 use crate::alerts::settings::Settings;
 use crate::alerts::tracker::{Notice, Time, Tracker};
@@ -186,17 +187,19 @@ impl AlertDriver {
             .map_or(!target.error.is_empty(), |last_delivery| last_delivery.error.is_some());
         delivery_schedule.review_backoff(url::version(view, target), last_delivery_failed);
         let heartbeat_ns = is_heartbeat(target).then_some(target.heartbeat_ns);
-        let mut alert_notices = Vec::new();
+        let (mut alert_notices, mut release) = (Vec::new(), None);
         let due_ns = match heartbeat_ns {
             Some(_) if !self.is_working || are_alerts_undeliverable(view) => return None,
             Some(interval_ns) => delivery_schedule.heartbeat_due_ns(interval_ns)?,
             None => {
                 alert_notices = self.tracker.as_ref()?.notices(view, &target.id, now.wall_ns);
-                delivery_schedule.message_due_ns(
-                    !alert_notices.is_empty(),
-                    Settings::of(view).group_interval_ns,
-                    now.monotonic_ns,
-                )?
+                let group_interval_ns = Settings::of(view).group_interval_ns;
+                let alerts_due_ns =
+                    delivery_schedule.message_due_ns(!alert_notices.is_empty(), group_interval_ns, now.monotonic_ns);
+                // Alerts go first. A release is sent only while its delivery can be stored, or it would be repeated without end.
+                let are_alerts_due = alerts_due_ns.is_some_and(|due_ns| due_ns <= now.monotonic_ns);
+                release = next_release(view, target).filter(|_| self.is_working && !are_alerts_due);
+                if release.is_some() { delivery_schedule.due_ns(now.monotonic_ns)? } else { alerts_due_ns? }
             }
         };
         if due_ns > now.monotonic_ns {
@@ -204,11 +207,13 @@ impl AlertDriver {
             return None;
         }
         delivery_schedule.start(now.monotonic_ns);
-        if target.format() == AlertFormat::Json {
+        if release.is_some() {
+            alert_notices.clear();
+        } else if target.format() == AlertFormat::Json {
             alert_notices.truncate(JSON_NOTICES_MAX);
         }
-        let (request, target_id) =
-            (self.control.send_alert(view, target, &Message::Alerts(&alert_notices)), target.id.clone());
+        let message = release.map_or(Message::Alerts(&alert_notices), Message::Release);
+        let (request, target_id) = (self.control.send_alert(view, target, &message), target.id.clone());
         Some(request.map(move |outcome| Delivery { target_id, heartbeat_ns, notices: alert_notices, outcome }).boxed())
     }
 

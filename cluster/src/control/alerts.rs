@@ -84,11 +84,13 @@ impl ControlService {
     }
 
     async fn create_alert_target(&self, request: CreateAlertTargetRequest) -> Result<AlertResponse, Error> {
-        let CreateAlertTargetRequest { name, secret, format, heartbeat_ns } = request;
+        let CreateAlertTargetRequest { name, secret, format, heartbeat_ns, stack, has_releases } = request;
         check_swarm_name(&name).map_err(|error| Error::bad_argument(error.to_string()))?;
         check_duration("heartbeat interval", heartbeat_ns, SECOND_NS..=DAY_NS)?;
-        if heartbeat_ns.is_some() && format.is_some() {
-            return Err(Error::bad_argument("a heartbeat has no message: use either --heartbeat or --format"));
+        if heartbeat_ns.is_some() && (format.is_some() || stack.is_some() || has_releases) {
+            return Err(Error::bad_argument(
+                "a heartbeat has no message: use --heartbeat without --format, --releases and --stack",
+            ));
         }
         let format = parse_format(format.as_deref().unwrap_or("json"))?;
         if secret.is_empty() || secret.contains('/') {
@@ -108,6 +110,7 @@ impl ControlService {
                     "a swarm can have at most {TARGETS_MAX} alert targets: remove one"
                 )));
             }
+            stack.iter().try_for_each(|stack| check_stack_exists(view, stack))?;
             let secret = refs::resolve_secret_or_config(view, BlobKind::Secret, &secret)?;
             url::read(&secret, format).map_err(Error::bad_argument)?;
             let alert_target = AlertTarget {
@@ -116,6 +119,8 @@ impl ControlService {
                 secret_id: secret.id.to_string(),
                 format: format.into(),
                 heartbeat_ns: heartbeat_ns.unwrap_or_default(),
+                stack: stack.clone().unwrap_or_default(),
+                releases_sent_ns: has_releases.then(|| self.env.clock.now_ns()),
                 ..AlertTarget::default()
             };
             Ok((view.put_record(&alert_target_id, alert_target), alert_target_id.clone()))
@@ -261,6 +266,8 @@ fn list_target(view: &View, target: &AlertTarget) -> ListedAlertTarget {
     };
     let format = FORMATS.iter().find(|(_, format)| *format == target.format() && !is_heartbeat(target));
     ListedAlertTarget {
+        stack: target.stack.clone(),
+        has_releases: target.releases_sent_ns.is_some(),
         id: target.id.clone(),
         name: target.name.clone(),
         secret: view.blobs().get(target.secret_id.as_str()).map_or("", |secret| secret.name()).to_owned(),

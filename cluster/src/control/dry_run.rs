@@ -62,6 +62,7 @@ impl ControlService {
             before: &view,
             changes: services,
             are_blobs_committed: false,
+            working_pages: &[],
         };
         let outcome = start.try_out(&draft)?;
         let (before, after) = (&view, outcome.draft.view());

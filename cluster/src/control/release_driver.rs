@@ -13,7 +13,8 @@ use skep_common::duration::{SECOND_NS, nanoseconds};
 use super::ControlService;
 use crate::api::{Release, ServiceCheck, StoreAction};
 use crate::error::Error;
-use crate::releases::{Monitor, fail_after_late_crash, finished_standbys, history, probe};
+use crate::releases::pages::Pages;
+use crate::releases::{Monitor, ProbeKey, fail_after_late_crash, finished_standbys, history, probe};
 use crate::routes::protection::end_finished_holds;
 use crate::store::View;
 use crate::store::releases::is_active;
@@ -24,8 +25,8 @@ const RETRY_NS: i64 = SECOND_NS / 2;
 /// The release history of a removed stack is kept this long, because a client may still be waiting for the stack's last release.
 const REMOVAL_DELAY_NS: i64 = 30 * SECOND_NS;
 
-/// The outcome of a route probe: the stack release's ID, the service's ID and spec version, and the probe's result.
-type ProbeOutcome = (String, (String, u64), ServiceCheck);
+/// The outcome of a route probe: the stack release's ID, what was tested, and the result.
+type ProbeOutcome = (String, ProbeKey, ServiceCheck);
 
 pub(crate) struct ReleaseDriver {
     control: ControlService,
@@ -169,11 +170,21 @@ impl ReleaseDriver {
         for release in view.latest_releases() {
             let grace_ns = release.options.as_ref().map_or(0, |options| options.progress_timeout_ns);
             for (key, check) in self.monitors.get_mut(&release.id).into_iter().flat_map(Monitor::take_probe_requests) {
-                let Some(service) = view.services().get(key.0.as_str()).cloned() else { continue };
                 let (control, view, release_id) = (self.control.clone(), view.clone(), release.id.clone());
+                let stack = release.stack.clone();
                 let probe_future = async move {
-                    let clock = control.env.clock.as_ref();
-                    (release_id, key, probe::probe_routes(&control.logs, clock, &view, &service, check, grace_ns).await)
+                    let (broker, clock) = (&control.logs, control.env.clock.as_ref());
+                    let result = match &key {
+                        ProbeKey::Ports(id, _) => match view.services().get(id.as_str()) {
+                            Some(service) => probe::probe_routes(broker, clock, &view, service, check, grace_ns).await,
+                            None => check,
+                        },
+                        ProbeKey::Pages(urls) => {
+                            let routes = &control.route_resolver().resolve(&view);
+                            Pages { broker, clock, view: &view, routes, stack: &stack }.check(urls).await
+                        }
+                    };
+                    (release_id, key, result)
                 };
                 route_probes.push(probe_future.boxed());
             }

@@ -17,6 +17,7 @@ use crate::api::{
 use crate::error::Error;
 use crate::inventory::Inventory;
 use crate::model::ServiceSpec;
+use crate::releases::pages::Pages;
 use crate::releases::{self, Draft, Monitor, Refusal, ServiceChange, Start, Validator};
 use crate::store::{View, create};
 
@@ -80,6 +81,7 @@ impl ControlService {
         let view = self.read_linearizable_view().await?;
         let inventory = &self.inventory_for_release(&request).await?;
         let mut previous_view = None;
+        let working_pages = &self.list_working_pages(&view, &request).await;
         if !idempotency::was_committed(&view) {
             self.wait_for_subnets(&request).await?;
             self.wait_for_ports(&request).await;
@@ -88,7 +90,7 @@ impl ControlService {
         let cause = releases::cause_of(request.options.as_ref(), ReleaseState::Running);
         let build_actions = |view: &View| {
             let (transaction_draft, release_number) =
-                self.draft_release(view, &request, inventory, previous_view.as_deref())?;
+                self.draft_release(view, &request, inventory, previous_view.as_deref(), working_pages)?;
             let is_draft_full = transaction_draft.is_full();
             Ok((transaction_draft.into_actions(), (release_number, is_draft_full)))
         };
@@ -101,6 +103,15 @@ impl ControlService {
                 idempotency::without_key(self.commit_release_pass(&request.stack, &mut release_monitor)).await?;
         }
         find_release(&self.store.view(), &request.stack, release_number)
+    }
+
+    /// A release that changes nothing cannot break a page, and a rollback must not fail for one that only the newer version has.
+    async fn list_working_pages(&self, view: &View, request: &StartReleaseRequest) -> Vec<String> {
+        if request.changes.is_empty() || request.options.as_ref().is_some_and(|options| options.rollback_to != 0) {
+            return Vec::new();
+        }
+        let (clock, routes) = (self.env.clock.as_ref(), &self.route_resolver().resolve(view));
+        Box::pin(Pages { broker: &self.logs, clock, view, routes, stack: &request.stack }.list_working()).await
     }
 
     pub(super) async fn inventory_for_release(&self, request: &StartReleaseRequest) -> Result<Inventory, Error> {
@@ -168,7 +179,7 @@ impl ControlService {
         if store_actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
             return Ok(None);
         }
-        self.draft_release(&view, request, inventory, None)?;
+        self.draft_release(&view, request, inventory, None, &[])?;
         for (position, change) in content_changes {
             self.decide_and_commit(|view| Ok((self.decide_blob_change(view, request, position, change)?, ()))).await?;
         }
@@ -183,6 +194,7 @@ impl ControlService {
         request: &StartReleaseRequest,
         inventory: &Inventory,
         previous_view: Option<&View>,
+        working_pages: &[String],
     ) -> Result<(Draft, u64), Error> {
         let Proposal { mut draft, services, refusals } = self.read_proposal(view, request, previous_view.is_none())?;
         if let Some(refusal) = refusals.into_iter().next() {
@@ -195,6 +207,7 @@ impl ControlService {
             before: previous_view.unwrap_or(view),
             changes: services,
             are_blobs_committed: previous_view.is_some(),
+            working_pages,
         };
         release_start.store(&mut draft).map(|release_number| (draft, release_number))
     }

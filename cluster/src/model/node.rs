@@ -132,7 +132,7 @@ impl Node {
     }
 
     /// Whether new tasks may be scheduled on the node.
-    pub(crate) fn may_take_tasks(&self) -> bool {
+    pub fn may_take_tasks(&self) -> bool {
         self.status.state == NodeState::Ready
             && self.spec.availability == NodeAvailability::Active
             && !self.is_unready()

@@ -7,8 +7,8 @@ use crate::api::{BackupHealth, DataProblem, OperationPurpose, VolumeCopy};
 use crate::inventory::find_problems;
 use crate::model::{Node, Service};
 use crate::store::View;
-use crate::volumes::backup_health;
 use crate::volumes::role::backup_role;
+use crate::volumes::{awaits_first_retry, backup_health};
 
 /// How far the clock of an earlier leader may have been ahead.
 const CLOCK_TOLERANCE_NS: i64 = 60 * SECOND_NS;
@@ -39,8 +39,8 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
     let health = backup_health(view, context.now_ns);
     if !health.is_empty() && backup_role(view).is_undecided {
         let cause = "this swarm was restored from a snapshot, and makes no backups yet";
-        let remedy = "run `skep backup resume --replace-original` if the original is gone, or `skep backup resume --drill` \
-                      if it still runs";
+        let remedy = "make sure that the original is gone, and run `skep backup resume --replace-original`; a drill takes `--drill` \
+                      instead";
         evaluation.add(Kind::BackupFailed, Object::swarm(), cause, remedy);
     }
     for entry in &health {
@@ -65,10 +65,8 @@ fn check_directories(context: Context<'_>, evaluation: &mut Evaluation) {
             let (url, name) = (&target.url, &target.name);
             let cause =
                 format!("{url} is on the own disk of {}, so its backups are lost with that node", node.hostname());
-            let remedy = format!(
-                "move the directory to a share that every node mounts there and back up again, or run `skep backup target \
-                 update --url s3:… {name}`"
-            );
+            let remedy =
+                format!("move the directory to a share that every node mounts at {url}, and back up to {name} again");
             evaluation.extend(Kind::BackupCheck, Object::new("backup-target", name, name), &cause, &remedy);
         } else if target.url.starts_with('/') && context.members().any(is_silent) {
             evaluation.mark_unknown(Kind::BackupCheck, &target.name);
@@ -115,6 +113,9 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut E
         evaluation.mark_unknown(problem_kind, &id);
     }
     let Some(backup_operation) = view.volume_operations().get(&health.operation_id) else { return };
+    if awaits_first_retry(view, backup_operation, context.now_ns) {
+        return;
+    }
     let repository = Object::new("backup-target", target, target);
     let (problem_kind, affected_object, command) = match backup_operation.purpose() {
         _ if !backup_operation.has_ended() => (Kind::BackupOverdue, affected_object, command),
@@ -128,5 +129,5 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut E
     let remedy = format!("see `skep volume ps`, remove the cause, and run {command}");
     let problem = evaluation.add(problem_kind, affected_object, format!("target {target}: {}", health.problem), remedy);
     problem.since_ns = if backup_operation.has_ended() { backup_operation.ended_ns } else { backup_operation.due_ns };
-    problem.caused_by_node = context.down_node(&problem.node_id).to_owned();
+    problem.caused_by_node = context.absent_node(&problem.node_id).map(|it| it.id.to_string()).unwrap_or_default();
 }

@@ -7,7 +7,7 @@ use skep_common::human::ellipsis;
 use super::Kind;
 use super::services::Summary;
 use crate::api::Problem;
-use crate::model::{Node, Service, ServiceId};
+use crate::model::{Node, Service, ServiceId, Task};
 use crate::store::releases::STACK_LABEL;
 
 /// The most characters in a cause, a remedy or a name.
@@ -40,6 +40,7 @@ pub(super) struct Object<'a> {
     stack: &'a str,
     service_id: &'a str,
     node_id: &'a str,
+    task_id: &'a str,
 }
 
 impl<'a> Object<'a> {
@@ -72,6 +73,12 @@ impl<'a> Object<'a> {
         Self { node_id, ..self }
     }
 
+    /// Names the task whose log shows the cause. One that has never started has no log.
+    pub(super) fn with_log_of(self, task: Option<&'a Task>) -> Self {
+        let task = task.filter(|task| task.status.running_at_ns != 0 || task.status.container.is_some());
+        Self { task_id: task.map_or("", |task| &task.id), ..self }
+    }
+
     pub(super) fn problem(self, kind: Kind, cause: &str, remedy: &str) -> Problem {
         Problem {
             kind: kind.name().to_owned(),
@@ -83,6 +90,7 @@ impl<'a> Object<'a> {
             stack: one_line(self.stack),
             node_id: self.node_id.to_owned(),
             service_id: self.service_id.to_owned(),
+            task_id: self.task_id.to_owned(),
             ..Problem::default()
         }
     }
@@ -109,6 +117,13 @@ impl Evaluation {
 
     pub(super) fn has(&self, kind: Kind, object_id: &str) -> bool {
         self.collected.contains_key(&(kind, object_id.to_owned()))
+    }
+
+    /// The problem of a service of this stack that has no running task, other than `service`.
+    pub(super) fn other_outage_in_stack(&self, service: &Service) -> Option<&Problem> {
+        let outages = self.collected.range((Kind::ServiceDown, String::new())..(Kind::ServiceDegraded, String::new()));
+        let stack = Some(stack_of(service)).filter(|stack| !stack.is_empty())?;
+        outages.map(|(_, problem)| problem).find(|it| it.stack == stack && it.service_id != *service.id)
     }
 
     /// Adds a problem, unless the object has one of this kind already.

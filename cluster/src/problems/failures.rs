@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use skep_common::human::binary_size;
 
+use super::evaluation::stack_of;
 use super::{Context, Evaluation, Kind, Object};
-use crate::model::{CRASH_LOOP_WINDOW_NS, Service, ServiceId, SlotState, Task, TaskSlot};
+use crate::model::{CRASH_LOOP_WINDOW_NS, SHORT_RUN_NS, Service, ServiceId, SlotState, Task, TaskSlot};
 use crate::store::View;
 
 /// The failed tasks that this leader has seen. They are kept here because the task history limit may remove them from the store.
@@ -87,6 +88,14 @@ impl<'a> Failures<'a> {
         last_failure.map_or("the task history no longer has the reason", Task::end_reason)
     }
 
+    /// Whether the task's predecessor has failed within a minute of work, and the task has yet to outlast it. The slot may be about to
+    /// fail again, so its problem must not end in between.
+    pub(super) fn is_unproven(&self, context: Context<'_>, task: &Task) -> bool {
+        let run_ns = task.failed_attempts(self.slot_tasks(task)).pop().map_or(0, Task::run_time_ns);
+        (SHORT_RUN_NS..6 * SHORT_RUN_NS).contains(&run_ns)
+            && context.age_ns(task.status.running_at_ns) < run_ns + SHORT_RUN_NS
+    }
+
     pub(super) fn slot_state(&self, context: Context<'_>, task: &Task) -> SlotState {
         SlotState::with_threshold(task, self.slot_tasks(task), context.now_ns, Kind::CrashLoop.threshold(context.view))
     }
@@ -114,18 +123,20 @@ impl<'a> Failures<'a> {
         let Some((killed_ns, task)) = kills.max_by_key(|(time_ns, _)| *time_ns) else { return };
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]
-        let (cause, remedy) = match task.spec.resources.limits.memory_bytes {
-            0 => (
-                format!("a task's process was killed because {node} ran out of memory"),
-                format!(
-                    "see `skep node top`, and reserve memory with `skep service update --reserve-memory SIZE {name}`"
-                ),
-            ),
-            limit_bytes => (
-                format!("a task on {node} ran out of memory, with a limit of {}", binary_size(limit_bytes as f64)),
-                format!("make it use less, or run `skep service update --limit-memory SIZE {name}`"),
-            ),
+        let (cause, flag, key) = match task.spec.resources.limits.memory_bytes {
+            0 => (format!("a task's process was killed because {node} ran out of memory"), "reserve", "reservations"),
+            limit_bytes => {
+                let limit = binary_size(limit_bytes as f64);
+                (format!("a task on {node} ran out of memory, with a limit of {limit}"), "limit", "limits")
+            }
         };
-        evaluation.add(Kind::OutOfMemory, Object::service(service), cause, remedy).since_ns = killed_ns;
+        let remedy = match context.view.latest_release(stack_of(service)) {
+            Some(release) => {
+                format!("set deploy.resources.{key}.memory higher than in release {}, and deploy again", release.number)
+            }
+            None => format!("give it more memory with `skep service update --{flag}-memory SIZE {name}`"),
+        };
+        let object = Object::service(service).with_log_of(Some(task));
+        evaluation.add(Kind::OutOfMemory, object, cause, remedy).since_ns = killed_ns;
     }
 }

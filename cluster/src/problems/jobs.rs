@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use skep_common::duration::SECOND_NS;
 
 use super::OVERDUE_NS;
+use super::evaluation::stack_of;
+use super::remedy::{describe_wait, node_remedy};
 use super::services::{State, Subject, Summary};
 use super::{Context, Evaluation, Kind, Object, describe_duration};
 use crate::api::{JobRun, ServiceOutcome};
@@ -39,26 +41,38 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
             .find_map(|task| service_context.failures.crash_loop(service_context.context, task))
     };
     if let Some((cause, since_ns)) = job_failure.or_else(|| Some((find_crash_loop()?, 0))) {
-        let remedy =
-            format!("{}; `skep service update --force {}` runs it again", service_context.diagnosis(), service.name());
-        evaluation.add(Kind::JobFailed, affected_object, &cause, remedy).since_ns = since_ns;
+        let repair =
+            format!("{}, and run `skep service update --force {}`", service_context.diagnosis(), service.name());
+        // The last change of a job that is in no stack is usually its next run, and no version to go back from.
+        let remedy = match stack_of(service) {
+            "" => repair,
+            _ => service_context.context.service_remedy(service, &repair),
+        };
+        evaluation.add(Kind::JobFailed, service_context.failing_object(), &cause, remedy).since_ns = since_ns;
         return Summary::new(State::Failed, &cause);
     }
     let blocking_cause = match (active_tasks().next(), service_context.verdict()) {
         (Some(_), _) => active_tasks()
             .find_map(|task| service_context.obstacle(task).or_else(|| describe_hang(service_context, task))),
         (None, _) if is_cron => return Summary::new(State::Scheduled, &describe_schedule(service)),
+        (None, _) if service_context.is_run_skipped() => {
+            return Summary::new(State::Stopped, "a rollback does not run it");
+        }
         (None, (ServiceOutcome::Converged, _)) => return Summary::new(State::Completed, ""),
         (None, (ServiceOutcome::Stalled, cause)) => Some(cause.to_owned()),
         (None, _) => service_context.missing_tasks_cause(last_change_ns(service_context)),
     };
     if let Some(cause) = &blocking_cause {
-        evaluation.add(
-            Kind::JobWaiting,
-            affected_object,
-            cause,
-            format!("see `skep service ps --no-trunc {}`", service.name()),
-        );
+        match active_tasks().find_map(|task| service_context.awaited_node(task)) {
+            Some(node) => {
+                let problem = evaluation.add(Kind::JobWaiting, affected_object, describe_wait(node), node_remedy(node));
+                problem.caused_by_node = node.id.to_string();
+            }
+            None => {
+                let object = affected_object.with_log_of(active_tasks().next());
+                evaluation.add(Kind::JobWaiting, object, cause, service_context.diagnosis());
+            }
+        }
     }
     let state = if active_tasks().any(Task::is_running_as_desired) { State::Running } else { State::Starting };
     Summary::new(state, &blocking_cause.unwrap_or_default())
@@ -138,7 +152,7 @@ fn check_runs(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Opt
     let runs = list_job_runs(context.view, service_context.service);
     let remedy = || {
         format!(
-            "see `skep service ps --no-trunc {}`; with `--overlap replace`, a run that hangs is stopped",
+            "let the run end that `skep service ps --no-trunc {}` shows; `--overlap replace` stops a run that hangs",
             service_context.service.name()
         )
     };
@@ -155,7 +169,7 @@ fn check_runs(service_context: &Subject<'_>, evaluation: &mut Evaluation) -> Opt
                 .since_ns = run.started_ns;
         }
         Some(run) if runs.first() == Some(run) && was_interrupted(service_context, run) => {
-            let remedy = format!("`skep service update --force {}` runs it now", service_context.service.name());
+            let remedy = format!("run `skep service update --force {}`", service_context.service.name());
             let task = service_context.tasks.iter().find(|task| task.job_iteration == run.iteration);
             let drained = task.and_then(|task| context.view.node_of(task)).filter(|node| !node.may_keep_tasks());
             let problem = evaluation.add(

@@ -11,7 +11,7 @@ use skep_common::duration::SECOND_NS;
 pub enum Unit {
     /// Failed tasks of one replica within an hour.
     Failures,
-    /// The used share of a file system's bytes or inodes.
+    /// A share, as of a file system's bytes or a route's requests.
     Percent,
     /// The days until a certificate expires.
     Days,
@@ -99,7 +99,7 @@ kinds! {
     BackupOverdue "backup-overdue", 300, None, "scheduled backups are not made";
     BackupCheck "backup-check", 0, None, "a check, verification or prune of backups has failed, or one node alone has them";
     Proxy "proxy", 120, None, "the HTTP proxy does not run where it should";
-    Route "route", 120, None, "a route cannot be served, or a third of the requests to it or to one task fail";
+    Route "route", 120, Some((20, Unit::Percent)), "a route cannot be served, or a share of its recent requests fail";
     RouteCertificate "route-certificate", 300, Some((14, Unit::Days)), "a route's certificate cannot be obtained, or expires soon";
     AlertTarget "alert-target", 300, None, "alerts cannot be delivered to a target";
     Port "port", 120, None, "a service's tasks do not answer on a port";

@@ -39,7 +39,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
             }
             ManagerReport::Unreachable => (
                 "the leader cannot reach this manager".to_owned(),
-                format!("run `skep info` and `skep swarm check` on {name}"),
+                format!("restore its connection to the other managers; `skep swarm check` on {name} shows what fails"),
             ),
             ManagerReport::CannotWrite(reason) => {
                 (format!("it cannot store the swarm's state: {reason}"), format!("check the disk of {name}"))
@@ -63,7 +63,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         let names = list_names(failed_managers.iter().map(|id| view.node_name(id)));
         let remedy = if managers.values().any(|report| *report == ManagerReport::Unreachable) {
             format!(
-                "bring back {names}; replace a manager that is gone for good with `skep node rm` and `skep node promote`"
+                "bring back {names}; `skep node rm` and `skep node promote` replace a manager that is gone for good"
             )
         } else {
             format!("check the disk of {names}")

@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use itertools::Itertools;
-
 use super::Kind::{self, *};
-use super::evaluation::one_line;
 use crate::api::Problem;
 use crate::store::alerts::alert_key;
 
@@ -26,6 +23,9 @@ const CHAINS: [&[Kind]; 2] = [
     &[Tunnel, Proxy, NodeNetwork],
 ];
 
+/// The kinds that explain the others of their chain, the most specific first.
+const EXPLANATIONS: [Kind; 4] = [OutOfMemory, CrashLoop, Port, NodeNetwork];
+
 /// The chain of a problem's kind, and the position in it.
 fn position(problem: &Problem) -> Option<(usize, usize)> {
     let mut chains = CHAINS.iter().enumerate();
@@ -38,8 +38,8 @@ pub(crate) fn row_of(problem: &Problem) -> Option<(usize, &str)> {
     Some((position(problem)?.0, owner))
 }
 
-/// Keeps the worst effect of each object, with the text of its causes and their remedies first. A problem that becomes worse is thus a new
-/// one. Silenced problems merge only with each other.
+/// Keeps the worst effect of each object, with the cause and the remedy that explain it. A problem that becomes worse is thus a new one.
+/// Silenced problems merge only with each other.
 pub fn merge(problems: Vec<Problem>) -> Vec<Problem> {
     let mut groups = BTreeMap::<_, Vec<(usize, usize)>>::new();
     for (index, problem) in problems.iter().enumerate() {
@@ -47,11 +47,11 @@ pub fn merge(problems: Vec<Problem>) -> Vec<Problem> {
             groups.entry((row_of(problem), problem.is_silenced)).or_default().push((rank, index));
         }
     }
-    let groups = groups.into_values().collect_vec();
+    let groups = Vec::from_iter(groups.into_values());
     let mut slots = Vec::from_iter(problems.into_iter().map(Some));
     for mut group in groups {
         group.sort_unstable();
-        let members = group.iter().filter_map(|(_, index)| slots[*index].take()).collect_vec();
+        let members = Vec::from_iter(group.iter().filter_map(|(_, index)| slots[*index].take()));
         slots[group[0].1] = combine(&members);
     }
     slots.into_iter().flatten().collect()
@@ -75,22 +75,11 @@ pub(crate) fn merge_for_alerts<'a>(
     (merged, continued)
 }
 
-/// Gives the first problem the causes of all, and their remedies from the last one on.
+/// Gives the first problem the explanation of another, unless a node explains it.
 fn combine(members: &[Problem]) -> Option<Problem> {
-    let (first, others) = members.split_first()?;
-    let describe = |other: &Problem| match (other.kind == Route.name(), other.cause == first.cause) {
-        (true, true) => format!("also route {}", other.object),
-        (true, false) => format!("route {}: {}", other.object, other.cause),
-        (false, _) => other.cause.clone(),
-    };
-    let cause = join_distinct([first.cause.clone()].into_iter().chain(others.iter().map(describe)), "; ");
-    let remedy = join_distinct(members.iter().rev().map(|member| member.remedy.clone()), "; otherwise ");
-    Some(Problem { cause: one_line(&cause), remedy: one_line(&remedy), ..first.clone() })
-}
-
-/// Joins the texts that no other one contains.
-fn join_distinct(texts: impl Iterator<Item = String>, separator: &str) -> String {
-    let texts = texts.unique().collect_vec();
-    let is_quoted = |text: &String| texts.iter().any(|other| other != text && other.contains(text));
-    texts.iter().filter(|text| !is_quoted(text)).join(separator)
+    let first = members.first()?;
+    let explanation = EXPLANATIONS.iter().find_map(|kind| members.iter().find(|member| member.kind == kind.name()));
+    let Problem { cause, remedy, task_id, .. } =
+        explanation.filter(|_| first.caused_by_node.is_empty()).unwrap_or(first).clone();
+    Some(Problem { cause, remedy, task_id, ..first.clone() })
 }

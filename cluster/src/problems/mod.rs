@@ -15,6 +15,7 @@ mod monitor;
 mod nodes;
 mod ports;
 mod probes;
+mod remedy;
 mod replicas;
 mod requests;
 mod routes;
@@ -42,11 +43,10 @@ use crate::model::{Node, NodeId, ServiceId};
 use crate::node_reports::NodeReport;
 use crate::store::View;
 
-/// Health data used to detect swarm problems, such as the status of nodes and managers. It exists only in the leader's memory and is not
-/// replicated through Raft.
 /// How late a start, a stop or a run may be before it is a problem.
 const OVERDUE_NS: i64 = 180 * skep_common::duration::SECOND_NS;
 
+/// What the leader knows of nodes, managers and routes. It is only in its memory.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
@@ -97,8 +97,8 @@ fn check_full_reports(context: Context<'_>, evaluation: &mut Evaluation) {
     let is_full = |node: &&Node| context.reports.nodes.get(&node.id).is_some_and(|report| report.is_full());
     let nodes = list_names(context.members().filter(is_full).map(Node::hostname));
     if !nodes.is_empty() {
-        [Kind::Route, Kind::Port, Kind::OutOfMemory].into_iter().for_each(|kind| evaluation.mark_kind_unknown(kind));
-        evaluation.add_unchecked(&format!("more routes or tasks may fail on {nodes} than a report can list"));
+        [Kind::Port, Kind::OutOfMemory].into_iter().for_each(|kind| evaluation.mark_kind_unknown(kind));
+        evaluation.add_unchecked(&format!("more tasks may fail on {nodes} than a report can list"));
     }
 }
 
@@ -107,7 +107,7 @@ fn check_alert_targets(context: Context<'_>, evaluation: &mut Evaluation) {
         let (name, affected_object) = (&target.name, Object::new("alert-target", &target.id, &target.name));
         if target.is_paused {
             let cause = "it is paused, because this swarm was restored or recovered and may be a copy";
-            let remedy = format!("if the original is gone, run `skep alert target resume {name}`");
+            let remedy = format!("make sure that the original is gone, and run `skep alert target resume {name}`");
             evaluation.add(Kind::AlertTarget, affected_object, cause, remedy);
         } else if !target.error.is_empty() {
             let remedy = format!("check the receiver and the URL in its secret, then run `skep alert test {name}`");

@@ -55,10 +55,10 @@ impl<'a> Context<'a> {
         self.members().any(|node| !node.is_down() && !self.reports.nodes.contains_key(&node.id))
     }
 
-    /// The node's ID if it has the problem `node-down`; empty otherwise.
-    pub(super) fn down_node(self, id: &str) -> &'a str {
-        let is_unexpectedly_down = |node: &&Node| node.is_down() && node.spec.availability != NodeAvailability::Drain;
-        self.view.node(id).filter(is_unexpectedly_down).filter(|node| !node.has_left()).map_or("", |node| &node.id)
+    /// The node, if it is down, drained or paused, and may come back.
+    pub(super) fn absent_node(self, id: &str) -> Option<&'a Node> {
+        let node = self.view.node(id).filter(|node| !node.has_left())?;
+        (node.is_down() || node.spec.availability != NodeAvailability::Active).then_some(node)
     }
 }
 
@@ -67,8 +67,7 @@ fn check_encryption(context: Context<'_>, evaluation: &mut Evaluation) {
     let is_exposed = context.members().nth(1).is_some() && context.view.awaits_encryption();
     if let Some(obstacle) = is_exposed.then(|| context.view.encryption_obstacle()).flatten() {
         let cause = format!("the traffic between the nodes is not encrypted: {obstacle}");
-        let remedy = "resolve that, and the swarm switches by itself; if the path is private, run `skep swarm update \
-                      --encrypt=false`";
+        let remedy = "resolve that, and the swarm switches by itself; `skep swarm update --encrypt=false` accepts a private path";
         evaluation.add(Kind::Unencrypted, Object::swarm(), cause, remedy);
     }
 }
@@ -113,7 +112,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
 }
 
 fn check_down_node(context: Context<'_>, node: &Node, evaluation: &mut Evaluation) {
-    if context.down_node(&node.id).is_empty() {
+    if node.is_drained() {
         return;
     }
     let (name, id) = (node.hostname(), &node.id);
@@ -121,14 +120,13 @@ fn check_down_node(context: Context<'_>, node: &Node, evaluation: &mut Evaluatio
     let validity_ns = context.view.cluster().map_or(i64::MAX, |it| nanoseconds(longest_certificate_validity(it)));
     let is_expired = node.status.since_ns != 0 && context.now_ns.saturating_sub(node.status.since_ns) > validity_ns;
     let remedy = match context.view.find_rejoined_node(id) {
-        Some(_) => format!("if it is the {name} that has joined since, remove this entry with `skep node rm {id}`"),
-        None if is_expired && node.manager_status.is_none() => format!(
-            "its certificate has expired, so it must leave and join again; if it is lost for good, run `skep node rm {id}`"
-        ),
-        None => format!(
-            "check the host and its network, and run `skep system check` there; if it is off on purpose, run `skep node \
-             update --availability drain {id}`"
-        ),
+        Some(_) => format!("check that it is the {name} that has joined again, and run `skep node rm {id}`"),
+        None if is_expired && node.manager_status.is_none() => {
+            format!("its certificate has expired, so run `skep node rm {id}`, and let the host leave and join again")
+        }
+        None => {
+            format!("start the host, or restore its network; `skep node rm {id}` removes a node that is gone for good")
+        }
     };
     evaluation.add(Kind::NodeDown, Object::node(node), cause, remedy).since_ns = node.status.since_ns;
 }

@@ -15,11 +15,11 @@ pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) {
     if let Some((task, finding)) = failure {
         let cause =
             format!("{} on {}: {}", task.slot_name(), subject.context.view.node_name(&task.node_id), finding.cause);
-        let remedy = format!("{}; {}", finding.remedy, subject.diagnosis());
-        evaluation.add(Kind::Port, Object::service(service), cause, remedy);
+        let remedy = subject.context.service_remedy(service, &finding.remedy);
+        evaluation.add(Kind::Port, Object::service(service).with_log_of(Some(task)), cause, remedy);
     } else if let Some((port, node)) = find_taken_port(subject) {
         let cause = format!("another process has port {port} on {node}, and gets the service's clients there");
-        let remedy = format!("stop that process, which `ss -lntup` on {node} shows, or publish another port");
+        let remedy = format!("stop that process, which `ss -lntup` on {node} shows");
         evaluation.add(Kind::Port, Object::service(service), cause, remedy);
     }
 }

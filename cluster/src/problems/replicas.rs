@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use skep_common::duration::SECOND_NS;
 
+use super::remedy::{describe_wait, node_remedy};
 use super::services::{State, Subject, Summary};
 use super::{Evaluation, Kind, Object};
 use crate::model::{
-    Mode, Node, NodeAvailability, RestartCondition, SHORT_RUN_NS, Service, SlotState, Task, TaskSlot, TaskState,
-    UpdateState,
+    Mode, Node, RestartCondition, SHORT_RUN_NS, Service, SlotState, Task, TaskSlot, TaskState, UpdateState,
 };
 use crate::orchestrator::restart::restart_policy_allows_restart;
 
@@ -24,6 +24,8 @@ const EXITED_FOR_GOOD: &str = "its task has exited with 0, and is not restarted:
 
 enum Replica<'a> {
     Running,
+    /// It runs, but has yet to outlast a task that has failed.
+    Unproven(Fault<'a>),
     Starting,
     /// The replica has exited with 0 and is not replaced. It serves no port, and is meant to end: it ran briefly, or never restarts.
     Finished,
@@ -33,8 +35,8 @@ enum Replica<'a> {
 struct Fault<'a> {
     cause: String,
     since_ns: i64,
-    /// The ID of the down node that causes this fault; empty if there is none.
-    node: &'a str,
+    /// The absent node that causes this fault.
+    node: Option<&'a Node>,
 }
 
 #[derive(Default)]
@@ -50,6 +52,10 @@ impl<'a> Tally<'a> {
         self.total += count;
         match replica {
             Replica::Running => self.running += count,
+            Replica::Unproven(fault) => {
+                self.running += count;
+                self.faults.push(fault);
+            }
             Replica::Starting => self.starting += count,
             Replica::Finished => {}
             Replica::Broken(fault) => self.faults.push(fault),
@@ -62,7 +68,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     if let Some(cause) =
         service_context.tasks.iter().find_map(|task| service_context.failures.crash_loop(service_context.context, task))
     {
-        evaluation.add(Kind::CrashLoop, affected_object, cause, service_context.diagnosis());
+        evaluation.add(Kind::CrashLoop, service_context.failing_object(), cause, service_context.remedy());
     }
     let Tally { total: total_count, running: running_count, starting: starting_count, mut faults } =
         count_replicas(service_context);
@@ -80,9 +86,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
     }
     // The problem is attributed to a down node only if no replica has a fault of its own. The node that failed last is chosen, because the
     // alerts for the others may already have been sent.
-    let down_since = |replica_fault: &Fault<'_>| {
-        service_context.context.view.node(replica_fault.node).map(|node| Reverse(node.status.since_ns))
-    };
+    let down_since = |replica_fault: &Fault<'_>| replica_fault.node.map(|node| Reverse(node.status.since_ns));
     if let Some(replica_fault) =
         faults.iter().min_by_key(|replica_fault| (down_since(replica_fault), replica_fault.since_ns))
     {
@@ -92,8 +96,12 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
             _ => (Kind::ServiceDegraded, State::Degraded, fault_times.min()),
         };
         let cause = format!("{running_count} of {total_count} tasks running: {}", replica_fault.cause);
-        let problem = evaluation.add(kind, affected_object, cause, service_context.diagnosis());
-        (problem.since_ns, problem.caused_by_node) = (since_ns.unwrap_or(0), replica_fault.node.to_owned());
+        let problem = match replica_fault.node {
+            Some(node) => evaluation.add(kind, affected_object, cause, node_remedy(node)),
+            None => evaluation.add(kind, service_context.failing_object(), cause, service_context.remedy()),
+        };
+        problem.since_ns = since_ns.unwrap_or(0);
+        problem.caused_by_node = replica_fault.node.map(|node| node.id.to_string()).unwrap_or_default();
         return Summary::new(state, &replica_fault.cause);
     }
     match service.update_status.as_ref() {
@@ -118,7 +126,7 @@ fn find_long_gap<'a>(subject: &Subject<'a>) -> Option<Fault<'a>> {
         let since_ns = earlier.map(|it| it.applied_at_ns()).max()?.max(task.applied_at_ns());
         let cause =
             "the old task has stopped, and the new one still pulls its image or awaits its health check".to_owned();
-        (subject.context.age_ns(since_ns) > GAP_NS).then_some(Fault { cause, since_ns, node: "" })
+        (subject.context.age_ns(since_ns) > GAP_NS).then_some(Fault { cause, since_ns, node: None })
     })
 }
 
@@ -156,10 +164,9 @@ fn count_global_replicas<'a>(
         }
     }
     if replica_counts.total == 0 {
-        let active_nodes = nodes.iter().filter(|node| node.spec.availability == NodeAvailability::Active);
-        let last_to_fail = active_nodes.max_by_key(|node| (!node.is_down(), node.status.since_ns));
+        let last_to_fail = nodes.iter().max_by_key(|node| (!node.is_drained(), !node.is_down(), node.status.since_ns));
         let cause = "no node that can take tasks meets its constraints".to_owned();
-        let node = last_to_fail.map_or("", |node| subject.context.down_node(&node.id));
+        let node = last_to_fail.and_then(|node| subject.context.absent_node(&node.id));
         replica_counts.add(Replica::Broken(Fault { cause, since_ns: 0, node }), 0);
     }
     replica_counts
@@ -175,14 +182,18 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
         context.age_ns(task.status.running_at_ns) >= SHORT_RUN_NS
             || service_context.failures.slot_state(context, task) == SlotState::Running
     };
-    if tasks
-        .iter()
-        .any(|task| task.is_running_as_desired() && !task.status.draining && !is_on_down_node(task) && is_stable(task))
-    {
-        return Replica::Running;
+    let failures = &service_context.failures;
+    let mut serving =
+        tasks.iter().filter(|it| it.is_running_as_desired() && !it.status.draining && !is_on_down_node(it));
+    if let Some(task) = serving.find(|task| is_stable(task)) {
+        if !failures.is_unproven(context, task) || failures.crash_loop(context, task).is_some() {
+            return Replica::Running;
+        }
+        let cause = format!("a task has just been restarted: {}", failures.last_reason(task));
+        return Replica::Unproven(Fault { cause, since_ns: task.meta.created_at_ns, node: None });
     }
     let missing_replica = |since_ns| match service_context.missing_tasks_cause(since_ns) {
-        Some(cause) => Replica::Broken(Fault { cause, since_ns: 0, node: "" }),
+        Some(cause) => Replica::Broken(Fault { cause, since_ns: 0, node: None }),
         None => Replica::Starting,
     };
     let Some(task) = tasks.iter().copied().max_by_key(|task| (task.is_desired_to_run(), task.creation_order_key()))
@@ -194,7 +205,7 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
         [Some(task), previous_task].into_iter().flatten().find(|task| is_on_down_node(task) && !task.has_exited());
     let home_node_id =
         service_context.service.node_holding_slot_volumes(task.slot).or(lost_task.map(|task| task.node_id.as_str()));
-    let node = home_node_id.map_or("", |id| context.down_node(id));
+    let node = home_node_id.and_then(|id| context.absent_node(id)).filter(|node| node.is_down());
     let broken_replica = |cause, node| Replica::Broken(Fault { cause, since_ns: task.applied_at_ns(), node });
     if !task.is_desired_to_run() {
         let will_not_restart = !restart_policy_allows_restart(task) && (task.slot > 0 || task.has_exited());
@@ -219,22 +230,25 @@ fn judge_slot<'a>(service_context: &Subject<'a>, tasks: &[&'a Task], needed_ns: 
             return Replica::Starting;
         }
         let name = view.node_name(&task.node_id);
-        return broken_replica(format!("its container on {name} is paused, or is being stopped after a failure"), "");
+        return broken_replica(format!("its container on {name} is paused, or is being stopped after a failure"), None);
     }
     if let Some(cause) = service_context.obstacle(task) {
-        return broken_replica(cause, node);
+        return match service_context.awaited_node(task) {
+            Some(node) => broken_replica(describe_wait(node), Some(node)),
+            None => broken_replica(cause, node),
+        };
     }
     // A nonzero failure count alone does not mean that this task is a retry, because a task moved to another node inherits that count. Only
     // a retry also has a restart delay (`not_before_ns`).
     let is_retry = previous_task
         .map_or(task.failures > 0 && task.not_before_ns != 0, |it| it.has_failed() && it.spec == task.spec);
     if task.has_failed() || is_retry {
-        return broken_replica(service_context.failures.last_reason(task).to_owned(), "");
+        return broken_replica(service_context.failures.last_reason(task).to_owned(), None);
     }
     match task.waits_out.as_str() {
         _ if task.state() == TaskState::Running && !is_on_down_node(task) => Replica::Running,
-        "" if !node.is_empty() => broken_replica(format!("node {} is down", view.node_name(node)), node),
-        reason if !reason.is_empty() && tasks.iter().any(|task| is_on_down_node(task) && !task.has_exited()) => {
+        "" => node.map_or(Replica::Starting, |node| broken_replica(describe_wait(node), Some(node))),
+        reason if tasks.iter().any(|task| is_on_down_node(task) && !task.has_exited()) => {
             broken_replica(reason.to_owned(), node)
         }
         _ => Replica::Starting,

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use itertools::Itertools;
 use skep_routes::{FILE_PROVIDER, Middleware, Route, Target};
 
-use super::requests::{FailedRequests, find_broken_tunnel, paths_from, point_at_logs};
+use super::requests::RecentRequests;
 use super::services::State;
 use super::{Context, Evaluation, Kind, Object, list_names};
 use crate::api::{Problem, RouteFailure};
-use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, proxy_node_filter};
+use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, Task, proxy_node_filter};
 use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
@@ -22,6 +22,8 @@ enum Finding {
     CannotProbe(String),
     /// The HTTP route does not work. The fields are a description of the cause and the suggested fix.
     Fails(String, String),
+    /// Its tasks do not answer, or answer with errors, for this cause.
+    Errors(String),
 }
 
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
@@ -30,12 +32,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         if !resolved_routes.services.is_empty() {
             let names = list_names(resolved_routes.services.iter().map(|service| service.service_name.as_str()));
             let cause = format!("the proxy is off, so the routes of {names} are not served");
-            evaluation.add(
-                Kind::Proxy,
-                Object::swarm(),
-                cause,
-                "run `skep swarm update --proxy on`, or remove the routes",
-            );
+            evaluation.add(Kind::Proxy, Object::swarm(), cause, "run `skep swarm update --proxy on`");
         }
         return;
     };
@@ -115,7 +112,7 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
             route_failures.entry(&failure.route).or_default().push((node, failure));
         }
     }
-    let failed_requests = FailedRequests::collect(context);
+    let recent_requests = RecentRequests::collect(context);
     let (mut pending_services, mut probe_errors) = (Vec::new(), BTreeMap::new());
     for service_routes in &context.reports.routes.services {
         for route in &service_routes.routes {
@@ -129,35 +126,30 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 continue;
             };
             let route_failures = route_failures.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let reports = failed_requests.of_route(&name, route);
-            let finding = match judge_route(context, service, route, route_failures, evaluation) {
-                Finding::NoTasks if is_stopped(evaluation, &service.id) => match &reports {
-                    Some(reports) if reports.has_failed_since_change(context, service) => {
-                        judge_stopped(service, evaluation)
-                    }
-                    _ => Finding::Works,
-                },
-                finding @ (Finding::NoTasks | Finding::Fails(..)) => finding,
-                finding => match reports.as_ref().and_then(|it| it.describe(context, service, route)) {
-                    Some((cause, remedy)) => Finding::Fails(cause, remedy),
-                    None => finding,
-                },
+            let failed_requests = recent_requests.failures_of(&name, service);
+            let finding = match (judge_route(context, service, route, route_failures, evaluation), &failed_requests) {
+                (Finding::NoTasks, Some(_)) if is_stopped(evaluation, &service.id) => {
+                    judge_stopped(service, evaluation)
+                }
+                (Finding::NoTasks, None) if is_stopped(evaluation, &service.id) => Finding::Works,
+                (finding @ (Finding::NoTasks | Finding::Fails(..) | Finding::Errors(_)), _) | (finding, None) => {
+                    finding
+                }
+                (_, Some(requests)) => Finding::Errors(requests.cause.clone()),
             };
             match finding {
                 Finding::Works if !lacks_reports => continue,
                 Finding::Works | Finding::NoTasks => {}
                 Finding::NotProbedYet => pending_services.push(service.name()),
                 Finding::CannotProbe(reason) => probe_errors.extend([(service.name(), reason)]),
-                Finding::Fails(mut cause, mut remedy) => {
-                    let mut paths = paths_from(context, route_failures.iter().map(|(node, _)| *node), route);
-                    paths.extend(reports.iter().flat_map(|it| it.paths(context, route)));
-                    let origin = find_broken_tunnel(&paths, evaluation);
-                    if let Some(node) = origin.map(|id| context.view.node_name(id)) {
-                        cause = format!("{cause}; its requests pass the tunnels of {node}");
-                        remedy = format!("repair the tunnels of {node}; otherwise {remedy}");
-                    }
-                    add_problem(service, &name, &cause, &remedy, evaluation).caused_by_node =
-                        origin.unwrap_or_default().to_owned();
+                Finding::Fails(cause, remedy) => _ = add_problem(service, &name, &cause, &remedy, evaluation),
+                Finding::Errors(cause) => {
+                    let mut proxies = Vec::from_iter(route_failures.iter().map(|(node, _)| *node));
+                    proxies.extend(failed_requests.into_iter().flat_map(|requests| requests.nodes));
+                    let explanation = explain_errors(context, service, route, &proxies, evaluation);
+                    let cause = format!("{cause}{}", explanation.cause);
+                    let problem = add_problem(service, &name, &cause, &explanation.remedy, evaluation);
+                    (problem.caused_by_node, problem.task_id) = (explanation.caused_by_node, explanation.task_id);
                 }
             }
             evaluation.mark_unknown(Kind::Route, &route_id(service, &name));
@@ -171,6 +163,36 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
         evaluation
             .add_pending(&format!("cannot probe the routes of {}: {reason}", list_names(probe_errors.keys().copied())));
     }
+}
+
+/// The origin of the errors that these proxies get on a route, as the end of a cause, a remedy, and a node or a task.
+fn explain_errors(
+    context: Context<'_>,
+    service: &Service,
+    route: &Route,
+    proxies: &[&Node],
+    evaluation: &Evaluation,
+) -> Problem {
+    let targets = route.target.iter().chain(auth_targets(route));
+    let tasks = targets.flat_map(|target| context.view.tasks_of_service(&target.service_id)).map(|task| &**task);
+    let tasks: Vec<&Task> = tasks.filter(|task| task.is_running_as_desired()).collect();
+
+    // A node's broken tunnels explain them if each of the proxies reaches some task through those.
+    let passes_tunnel_of =
+        |id: &str| proxies.iter().all(|proxy| tasks.iter().any(|task| (proxy.id == *id) != (task.node_id == *id)));
+    let mut node_ids = context.members().map(|node| node.id.as_str());
+    if let Some(id) = node_ids.find(|id| evaluation.has(Kind::Tunnel, id) && passes_tunnel_of(id)) {
+        let name = context.view.node_name(id);
+        let (cause, remedy) = (format!("; they pass the tunnels of {name}"), format!("repair the tunnels of {name}"));
+        return Problem { cause, remedy, caused_by_node: id.to_string(), ..Problem::default() };
+    }
+    // The services of a stack depend on each other, so the one that is down is repaired first.
+    if let Some(outage) = evaluation.other_outage_in_stack(service) {
+        return Problem { cause: format!("; {} is down", outage.object), ..outage.clone() };
+    }
+    let repair = format!("remove the cause that `skep service logs {}` shows", service.name());
+    let task_id = tasks.first().map(|task| task.id.to_string()).unwrap_or_default();
+    Problem { remedy: context.service_remedy(service, &repair), task_id, ..Problem::default() }
 }
 
 fn judge_route(
@@ -202,12 +224,9 @@ fn judge_route(
         |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
     let route_failures = || route_failures.iter().filter(|(_, failure)| is_owner_or_target(&failure.service_id));
     match route_failures().next() {
-        Some((node, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
+        Some((_, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
             let nodes = list_names(route_failures().map(|(node, _)| node.hostname()));
-            Finding::Fails(
-                format!("the proxy on {nodes} cannot connect to any task: {}", failure.error),
-                point_at_logs(context, service, route, node),
-            )
+            Finding::Errors(format!("the proxy on {nodes} cannot connect to any task: {}", failure.error))
         }
         _ => finding,
     }
@@ -220,17 +239,14 @@ fn judge_stopped(service: &Service, evaluation: &Evaluation) -> Finding {
         Some(State::Completed) => ("has exited and is not restarted", format!("update --force {name}")),
         _ => ("has no replicas", format!("scale {name}=1")),
     };
-    Finding::Fails(
-        format!("clients get 503, because {name} {state}"),
-        format!("run `skep service {command}`, or remove the route"),
-    )
+    Finding::Fails(format!("clients get 503, because {name} {state}"), format!("run `skep service {command}`"))
 }
 
 fn is_stopped(evaluation: &Evaluation, service_id: &str) -> bool {
     evaluation.services.get(service_id).is_some_and(|it| matches!(it.state, State::Stopped | State::Completed))
 }
 
-pub(super) fn auth_targets(route: &Route) -> impl Iterator<Item = &Target> + Clone {
+fn auth_targets(route: &Route) -> impl Iterator<Item = &Target> + Clone {
     route.middlewares.iter().filter_map(|middleware| match middleware {
         Middleware::ForwardAuth(auth) => auth.target.as_ref(),
         _ => None,
@@ -258,7 +274,8 @@ fn judge_target(check_context: Context<'_>, target: &Target, evaluation: &Evalua
         Some(ProbeOutcome::Unknown(reason)) => return Finding::CannotProbe(reason.clone()),
         Some(ProbeOutcome::LoopbackOnly) => format!("the server {LOOPBACK_ONLY}, so make it listen on 0.0.0.0"),
         Some(ProbeOutcome::Refused) => {
-            "check the route's port, or add a health check if the server starts slowly".to_owned()
+            "give the route the port on which the server listens; a server that starts slowly needs a health check"
+                .to_owned()
         }
     };
     Finding::Fails(format!("connection refused on port {port} by every task of {}", service.name()), remedy)

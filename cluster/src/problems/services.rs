@@ -7,9 +7,9 @@ use skep_common::duration::SECOND_NS;
 use super::OVERDUE_NS;
 use super::evaluation::one_line;
 use super::failures::Failures;
-use super::{Context, Evaluation, describe_duration, jobs, ports, replicas, updates};
+use super::{Context, Evaluation, Object, describe_duration, jobs, ports, replicas, updates};
 use crate::api::{ServiceCheck, ServiceOutcome, ServiceSummary};
-use crate::model::{Service, Task, TaskState};
+use crate::model::{Node, Service, Task, TaskState};
 use crate::orchestrator::slots::task_may_still_run;
 use crate::releases::verdict::{check_with_dependencies, waits_for_volume_operation};
 
@@ -104,6 +104,12 @@ impl<'a> Subject<'a> {
         replicas::check(self, evaluation)
     }
 
+    /// Whether a rollback has restored this job without running it.
+    pub(super) fn is_run_skipped(&self) -> bool {
+        self.verdict();
+        self.verdict.get().is_some_and(|check| check.is_run_skipped)
+    }
+
     /// The outcome that a deploy waiting for this service would report, and the reason.
     pub(super) fn verdict(&self) -> (ServiceOutcome, &str) {
         let Context { view, now_ns, .. } = self.context;
@@ -112,10 +118,36 @@ impl<'a> Subject<'a> {
         (service_check.outcome(), service_check.detail.as_ref().map_or("", |detail| &detail.cause))
     }
 
-    /// The commands that show why tasks fail.
+    /// The service's newest task that has failed.
+    pub(super) fn failed_task(&self) -> Option<&'a Task> {
+        self.tasks.iter().copied().filter(|task| task.has_failed()).max_by_key(|task| task.created_at_version)
+    }
+
+    /// The service, with the log of its last failure.
+    pub(super) fn failing_object(&self) -> Object<'a> {
+        Object::service(self.service).with_log_of(self.failed_task())
+    }
+
+    /// Where the user finds why tasks fail.
     pub(super) fn diagnosis(&self) -> String {
-        let name = self.service.name();
-        format!("see `skep service ps --no-trunc {name}` and `skep service logs {name}`")
+        let has_log = self.failed_task().is_some_and(|task| task.status.running_at_ns != 0);
+        let command = if has_log { "logs" } else { "ps --no-trunc" };
+        format!("remove the cause that `skep service {command} {}` shows", self.service.name())
+    }
+
+    pub(super) fn remedy(&self) -> String {
+        self.context.service_remedy(self.service, &self.diagnosis())
+    }
+
+    /// The node that is down, drained or paused, and that a task without a node waits for: the one that has its data, or else the one
+    /// on which its slot ran last.
+    pub(super) fn awaited_node(&self, task: &Task) -> Option<&'a Node> {
+        let view = self.context.view;
+        let slot_tasks = self.tasks.iter().filter(|it| it.task_slot() == task.task_slot() && !it.node_id.is_empty());
+        let last_node = slot_tasks.max_by_key(|it| it.created_at_version).and_then(|it| view.node_of(it));
+        let last_node = last_node.filter(|node| task.spec.constraint_filter()(node)).map(|node| node.id.as_str());
+        let home = self.service.node_holding_slot_volumes(task.slot).or(last_node)?;
+        self.context.absent_node(home).filter(|_| task.node_id.is_empty())
     }
 
     /// Why a task that should start does not; `None` while it is still making progress.

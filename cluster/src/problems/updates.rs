@@ -1,6 +1,7 @@
 //! Problems of service updates and stack releases.
 
 use super::evaluation::stack_of;
+use super::remedy::node_remedy;
 use super::services::Subject;
 use super::{Context, Evaluation, Kind, Object};
 use crate::api::{Release, ReleaseFailure, ReleaseStage, ReleaseState, ServiceOutcome};
@@ -12,8 +13,7 @@ const RELEASE_IDLE_NS: i64 = 30 * skep_common::duration::SECOND_NS;
 pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Evaluation) {
     let (service, name, problem_object) =
         (checked_service.service, checked_service.service.name(), Object::service(checked_service.service));
-    let retry_hint = || format!("{}; then deploy a corrected version", checked_service.diagnosis());
-    let retry_or_rollback_hint = || format!("{}, or run `skep service rollback {name}`", retry_hint());
+    let failing_object = checked_service.failing_object();
     if let Some(task) = checked_service.tasks.iter().find(|it| {
         it.is_running_as_desired()
             && matches!(it.error_reason(), Some(TaskReason::SettingsNotUpdated | TaskReason::FilesNotUpdated))
@@ -22,7 +22,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
             Kind::UpdateFailed,
             problem_object,
             format!("task {}: {}", task.id, task.status.err),
-            retry_or_rollback_hint(),
+            checked_service.remedy(),
         );
     }
     let Some(status) = &service.update_status else { return };
@@ -33,25 +33,33 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
         if let Some(cause) =
             stall_cause.or_else(|| checked_service.tasks.iter().find_map(|task| checked_service.obstacle(task)))
         {
-            let remedy = if service.has_rollback_status() { retry_hint() } else { retry_or_rollback_hint() };
-            evaluation.add(Kind::UpdateWaiting, problem_object, cause, remedy);
+            let awaited_node = checked_service.tasks.iter().find_map(|task| checked_service.awaited_node(task));
+            let remedy = awaited_node.map_or_else(|| checked_service.remedy(), node_remedy);
+            evaluation.add(Kind::UpdateWaiting, failing_object, cause, remedy).caused_by_node =
+                awaited_node.map(|node| node.id.to_string()).unwrap_or_default();
         }
     }
     let (problem_kind, remedy) = match status.state {
-        UpdateState::Paused => (Kind::UpdateFailed, retry_or_rollback_hint()),
-        UpdateState::RollbackPaused => (Kind::UpdateFailed, retry_hint()),
+        UpdateState::Paused | UpdateState::RollbackPaused => (Kind::UpdateFailed, checked_service.remedy()),
         UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(checked_service, status) => {
-            (Kind::UpdateFailed, format!("{}, or keep this one with `skep service update {name}`", retry_hint()))
+            let remedy = match checked_service.context.view.latest_release(stack_of(service)) {
+                Some(release) if release.failure.is_some() => checked_service.context.release_remedy(release),
+                _ => format!("to keep the version that runs again, run `skep service update {name}`"),
+            };
+            (Kind::UpdateFailed, remedy)
         }
         UpdateState::Canary
             if checked_service.context.age_ns(status.started_at_ns)
                 >= Kind::UpdateWaiting.threshold_ns(checked_service.context.view) =>
         {
-            (Kind::UpdateWaiting, format!("run `skep service promote {name}` or `skep service abort {name}`"))
+            (
+                Kind::UpdateWaiting,
+                format!("check the canary, and run `skep service promote {name}`; `service abort` undoes it"),
+            )
         }
         _ => return,
     };
-    evaluation.add(problem_kind, problem_object, &status.message, remedy).since_ns = status.started_at_ns;
+    evaluation.add(problem_kind, failing_object, &status.message, remedy).since_ns = status.started_at_ns;
 }
 
 /// Whether the rollback was automatic, and no release of the service's stack has succeeded since.
@@ -72,7 +80,7 @@ fn check_waiting_release(context: Context<'_>, release: &Release, evaluation: &m
     let is_old = context.age_ns(release.started_at_ns) > RELEASE_IDLE_NS;
     if let Some(entry) = in_stage(ReleaseStage::Waiting).filter(|_| is_idle && is_old) {
         let cause = format!("release {} does not continue: {} {}", release.number, entry.name, entry.message);
-        let remedy = format!("see `skep stack ps {}`; repair what it waits for, or deploy again", release.stack);
+        let remedy = format!("repair what it waits for, which `skep stack ps {}` shows", release.stack);
         evaluation.add(Kind::UpdateWaiting, Object::stack(&release.stack), cause, remedy);
     }
 }
@@ -101,13 +109,12 @@ pub(super) fn check_releases(context: Context<'_>, evaluation: &mut Evaluation) 
         cause.extend(
             release.rollback_failure.iter().map(|it| format!("; its rollback failed too: {}", describe_failure(it))),
         );
-        let mut remedy = format!("see `skep stack history {stack}`, and deploy again");
-        if release.previous_good != 0 {
-            remedy += &format!(", or run `skep stack rollback --to {} {stack}`", release.previous_good);
-        }
         let service = release.failure.as_ref().and_then(|it| context.view.services().get(it.service_id.as_str()));
         let service = service.map(AsRef::as_ref).filter(|service| stack_of(service) == stack);
-        evaluation.add(Kind::ReleaseFailed, Object::stack(stack).of_service(service), cause, remedy).since_ns =
-            release.ended_at_ns;
+        let object = Object::stack(stack).of_service(service);
+        let problem = evaluation.add(Kind::ReleaseFailed, object, cause, context.release_remedy(release));
+        problem.since_ns = release.ended_at_ns;
+        // The task may have been removed with its release, but its node keeps the log.
+        problem.task_id = release.failure.as_ref().map(|failure| failure.task_id.clone()).unwrap_or_default();
     }
 }

@@ -16,7 +16,7 @@ use crate::store::View;
 use crate::store::releases::release_key;
 
 /// For how long a service without a health check may still refuse its clients after it has converged.
-const WARM_UP_NS: i64 = 30 * SECOND_NS;
+pub(super) const WARM_UP_NS: i64 = 30 * SECOND_NS;
 
 impl Pass<'_> {
     /// Notes when each service that is starting can be ready at the earliest. Nothing waits for a service that crashes.

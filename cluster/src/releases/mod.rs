@@ -1,6 +1,6 @@
 //! Stack releases: deploys that the leader applies in stages, and undoes if they are atomic.
 //!
-//! Only the [`probe`] submodule does I/O. The others read a snapshot of the swarm state and collect their changes in a [`Draft`], which the
+//! Only [`probe`] and [`pages`] do I/O. The others read a snapshot of the swarm state and collect their changes in a [`Draft`], which the
 //! control API commits as one transaction.
 
 mod baseline;
@@ -12,6 +12,7 @@ pub(crate) mod history;
 mod in_place;
 mod monitor;
 mod needs;
+pub(crate) mod pages;
 mod pass;
 pub(crate) mod probe;
 mod prune;
@@ -29,7 +30,7 @@ use skep_routes::Resolved;
 pub(crate) use self::crashes::fail_after_late_crash;
 pub(crate) use self::draft::Draft;
 pub(crate) use self::handover::finished_standbys;
-pub(crate) use self::monitor::Monitor;
+pub(crate) use self::monitor::{Monitor, ProbeKey};
 pub(crate) use self::needs::{check_not_needed, pending_specs, waiting_specs};
 pub(crate) use self::pass::advance;
 pub(crate) use self::start::{DataRules, Refusal, ServiceChange, Start};

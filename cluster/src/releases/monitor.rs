@@ -11,7 +11,7 @@ use skep_common::duration::SECOND_NS;
 use super::history;
 use crate::api::{Release, ReleasePlan, ReleaseState, ServiceCheck, ServiceOutcome};
 use crate::error::Error;
-use crate::model::{Service, StallTimer};
+use crate::model::StallTimer;
 use crate::routes::protection::Cause;
 use crate::store::View;
 
@@ -30,8 +30,14 @@ struct Probe {
     inconclusive_count: usize,
 }
 
-/// A service's ID and spec version.
-type ProbeKey = (String, u64);
+/// What a probe tests.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProbeKey {
+    /// The route ports of the service with this ID and spec version.
+    Ports(String, u64),
+    /// These pages of the stack.
+    Pages(Vec<String>),
+}
 
 #[derive(Default)]
 pub(crate) struct Monitor {
@@ -47,7 +53,7 @@ pub(crate) struct Monitor {
     stalls: BTreeMap<String, StallTimer>,
     /// By a service's index in the release, from when its clients can rely on it, in nanoseconds since the epoch.
     pub(super) ready_at_ns: BTreeMap<usize, i64>,
-    /// The route probes by service and spec version; `None` in the simulator, whose tasks have no sockets.
+    /// `None` in the simulator, whose tasks have no sockets.
     probes: Option<BTreeMap<ProbeKey, Probe>>,
     wake_at_ns: Option<i64>,
 }
@@ -121,9 +127,9 @@ impl Monitor {
     }
 
     /// Refines a converged service's status with the result of its last route probe, and requests a new probe if one is due.
-    pub(super) fn with_probe(&mut self, service: &Service, check: ServiceCheck) -> ServiceCheck {
+    pub(super) fn with_probe(&mut self, key: ProbeKey, check: ServiceCheck) -> ServiceCheck {
         let Some(route_probes) = &mut self.probes else { return check };
-        let route_probe = route_probes.entry((service.id.to_string(), service.spec_version)).or_default();
+        let route_probe = route_probes.entry(key).or_default();
         let (result, delay_ns) = match route_probe.result.clone() {
             Some((result, _)) if matches!(result.outcome(), ServiceOutcome::Converged | ServiceOutcome::Failed) => {
                 return result;

@@ -3,10 +3,11 @@
 
 use skep_common::duration::SECOND_NS;
 
+use super::crashes::WARM_UP_NS;
 use super::handover::{holds_endpoint, must_go_first};
 use super::pass::Pass;
-use super::probe;
 use super::specs::{container_fingerprint, fingerprint};
+use super::{ProbeKey, probe};
 use crate::api::{
     ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
@@ -35,7 +36,7 @@ impl Pass<'_> {
             self.prune();
         }
         self.monitor.is_suspended = self.has_stage(ReleaseStage::Canary) && !self.has_stage(ReleaseStage::Applied);
-        let is_finished = self.is_settled() || self.has_run_out_of_time();
+        let is_finished = if self.is_settled() { self.has_judged_pages() } else { self.has_run_out_of_time() };
         if is_finished {
             // A service can be skipped even though no service in this deploy has failed. In that case, report the first skipped service as
             // the cause of the deploy's failure.
@@ -58,6 +59,26 @@ impl Pass<'_> {
 
     fn is_settled(&self) -> bool {
         ![ReleaseStage::Waiting, ReleaseStage::Applied, ReleaseStage::Canary].into_iter().any(|it| self.has_stage(it))
+    }
+
+    /// Fails the release for a page that has worked before it, and still does not after a warm-up. Returns whether that is decided.
+    fn has_judged_pages(&mut self) -> bool {
+        if self.plan.working_pages.is_empty() || self.release.failure.is_some() {
+            return true;
+        }
+        let converged = ServiceCheck { outcome: ServiceOutcome::Converged.into(), ..ServiceCheck::default() };
+        let check = self.monitor.with_probe(ProbeKey::Pages(self.plan.working_pages.clone()), converged);
+        if !self.monitor.has_stalled_for(&ServiceCheck { service_id: "pages".to_owned(), ..check.clone() }, WARM_UP_NS)
+        {
+            return check.outcome() == ServiceOutcome::Converged;
+        }
+        let failure = check.detail.unwrap_or_default();
+        match self.positions.get(&failure.service).copied() {
+            Some(index) if self.entry(index).action() != ReleaseAction::Keep => self.fail(index, failure),
+            // Another service, such as its database, has broken the page.
+            _ => self.release.failure = Some(failure),
+        }
+        true
     }
 
     fn has_run_out_of_time(&mut self) -> bool {
@@ -125,7 +146,8 @@ impl Pass<'_> {
             && probe::needs_probe(self.view(), &service)
             && self.retained_routes(service_index).next().is_none()
         {
-            service_check = self.monitor.with_probe(&service, service_check);
+            let key = ProbeKey::Ports(service.id.to_string(), service.spec_version);
+            service_check = self.monitor.with_probe(key, service_check);
         }
         if self.is_judged(service_index) {
             service_check = self.weigh_crash(service_index, &service, service_check);

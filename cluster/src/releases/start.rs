@@ -83,6 +83,8 @@ pub(crate) struct Start<'a> {
     pub changes: Vec<ServiceChange>,
     /// Whether the secrets and configs were too large for the release's first commit, so that tasks have them already.
     pub are_blobs_committed: bool,
+    /// The pages that must still work after the release.
+    pub working_pages: &'a [String],
 }
 
 impl Start<'_> {
@@ -117,7 +119,8 @@ impl Start<'_> {
             self.external_services(draft_transaction.view(), &release.blobs)
                 .map(|entry| (entry, ReleaseStep::default())),
         );
-        let mut release_plan = ReleasePlan { route_moves, ..ReleasePlan::default() };
+        let mut release_plan =
+            ReleasePlan { route_moves, working_pages: self.working_pages.to_vec(), ..ReleasePlan::default() };
         (release.services, release_plan.steps) =
             dependencies::order_steps(release_steps, resulting_draft.view()).into_iter().unzip();
         let baseline = baseline::capture(self.before, &release, &release_plan, draft_transaction.now_ns());

@@ -153,7 +153,8 @@ impl Swarm {
             ..CreateBlobRequest::default()
         };
         self.world.call_control(|it| Control::create_blob(it, Request::new(secret)).now_or_never()).unwrap();
-        let target = CreateAlertTargetRequest { name: name.into(), secret: name.into(), format: None, heartbeat_ns };
+        let target =
+            CreateAlertTargetRequest { name: name.into(), secret: name.into(), heartbeat_ns, ..Default::default() };
         self.world
             .call_control(|it| AlertControl::create_alert_target(it, Request::new(target)).now_or_never())
             .unwrap();

@@ -30,7 +30,7 @@ impl Service {
     }
 
     /// Whether the service's spec is the result of a rollback, according to its update status.
-    pub(crate) fn has_rollback_status(&self) -> bool {
+    pub fn has_rollback_status(&self) -> bool {
         use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
         matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
     }

@@ -23,6 +23,10 @@ pub(crate) fn is_heartbeat(target: &AlertTarget) -> bool {
     target.heartbeat_ns > 0
 }
 
+pub(crate) fn wants_stack(target: &AlertTarget, stack: &str) -> bool {
+    target.stack.is_empty() || target.stack == stack
+}
+
 impl View {
     pub(crate) fn alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
         self.records().map(|(_, alert_target)| alert_target)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::duration::SECOND_NS;
 
-use super::checks::last_report;
+use super::checks::{is_lost, last_report};
 use super::history::{History, Subject, data_id_of_run, next_runs, subjects};
 use super::role::{UNDECIDED, backup_role};
 use super::schedule::timetable;
@@ -53,6 +53,14 @@ pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
         }
     }
     health_entries
+}
+
+/// Whether a scheduled run has failed for the first time, and its retry has neither ended nor become overdue.
+pub(crate) fn awaits_first_retry(view: &View, run: &VolumeOperation, now_ns: i64) -> bool {
+    let history = History::new(view);
+    let mut timely_runs = next_runs(view).filter(|next_run| overdue_reason(next_run, now_ns).is_none());
+    !is_lost(run)
+        && timely_runs.any(|next_run| matches!(history.failures_before(next_run)[..], [only] if only.id == run.id))
 }
 
 /// Returns whether the backup health report includes `subject`. Volume data without a `VolumeCopy` record is included only if it was backed

@@ -31,7 +31,7 @@ pub(crate) mod verify;
 
 use std::collections::BTreeSet;
 
-pub(crate) use self::health::backup_health;
+pub(crate) use self::health::{awaits_first_retry, backup_health};
 use self::history::History;
 pub(crate) use self::history::remove_operation;
 pub(crate) use self::labels::check_backup_labels;

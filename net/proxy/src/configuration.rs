@@ -13,7 +13,6 @@ use crate::lock;
 use crate::metrics::{RouteCounters, RouteMetrics};
 use crate::middleware::CompileError;
 use crate::outage::RouteFailure;
-use crate::pages::{SAVED_MAX, SavedPages};
 use crate::route::CompiledRoute;
 use crate::router::Router;
 use crate::state::State;
@@ -215,20 +214,8 @@ impl Configuration {
     }
 
     pub(crate) fn outcomes(&self) -> Vec<crate::Outcomes> {
-        let routes = self.counters.iter().map(|((_, route), counters)| counters.outcomes.read(route));
-        routes.chain(self.upstreams.task_outcomes()).collect()
-    }
-
-    pub(crate) fn save_pages(&self) -> SavedPages {
-        let share = SAVED_MAX / self.counters.len().max(1);
-        let routes = self.counters.iter().map(|((_, route), it)| (route, it.outcomes.with_pages(|it| it.save(share))));
-        SavedPages(routes.filter(|(_, pages)| !pages.is_empty()).map(|(route, pages)| (route.clone(), pages)).collect())
-    }
-
-    pub(crate) fn restore_pages(&self, saved: &SavedPages) {
-        for ((_, route), counters) in &self.counters {
-            counters.outcomes.with_pages(|pages| pages.restore(saved.0.get(route).map_or(&[], Vec::as_slice)));
-        }
+        let read = |route: &String, outcomes| crate::Outcomes { subject: route.clone(), ..outcomes };
+        self.counters.iter().map(|((_, route), counters)| read(route, lock(&counters.outcomes).clone())).collect()
     }
 
     pub(crate) fn route_metrics(&self) -> impl Iterator<Item = RouteMetrics> {

@@ -4,7 +4,6 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, Uri};
 use tokio::time::Instant;
 
@@ -12,8 +11,6 @@ use crate::access_log::Record;
 use crate::connection::Connection;
 use crate::front::Origin;
 use crate::lock;
-use crate::outcomes::Outcome;
-use crate::pages::Visit;
 use crate::refusal::Refusal;
 use crate::route::CompiledRoute;
 
@@ -26,7 +23,6 @@ pub(crate) struct Exchange {
     pub origin: Origin,
     pub route: Option<Arc<CompiledRoute>>,
     pub started: Instant,
-    visit: Visit,
     /// The request's original method, host and URI, if the access log is on.
     logged: Option<(Method, Option<HeaderValue>, Uri)>,
     progress: Mutex<Progress>,
@@ -43,7 +39,6 @@ pub(crate) struct Progress {
     pub upload_error: Option<Refusal>,
     /// The task has broken off its response, or has stalled in it. The metrics count that as 502, whatever status the client has got.
     pub is_broken_off: bool,
-    pub is_redirect_loop: bool,
     pub permits: Vec<crate::middleware::InFlightPermit>,
     pub last_transfer: Instant,
     received: u64,
@@ -55,7 +50,6 @@ impl Exchange {
         connection: Arc<Connection>,
         client_origin: Origin,
         route: Option<Arc<CompiledRoute>>,
-        request: &Parts,
         access_log_fields: Option<(Method, Option<HeaderValue>, Uri)>,
     ) -> Arc<Self> {
         let started_at = Instant::now();
@@ -70,7 +64,6 @@ impl Exchange {
             is_uploading: false,
             upload_error: None,
             is_broken_off: false,
-            is_redirect_loop: false,
             permits: Vec::new(),
             last_transfer: started_at,
             received: 0,
@@ -78,7 +71,6 @@ impl Exchange {
         });
         Arc::new(Self {
             connection,
-            visit: Visit::new(&request.method, request.uri.path(), client_origin.client),
             origin: client_origin,
             route,
             started: started_at,
@@ -125,19 +117,8 @@ impl Drop for Exchange {
         let has_failed = progress.is_broken_off && progress.upload_error.is_none();
         let status = if has_failed { StatusCode::BAD_GATEWAY.as_u16() } else { progress.status };
         metrics.record(status, request_duration, progress.received, progress.sent);
-        let status = if progress.is_redirect_loop { StatusCode::LOOP_DETECTED.as_u16() } else { status };
-        let outcome = match (Outcome::of_status(status), &progress.task) {
-            // The proxy's own redirects work even if the service does not.
-            (Outcome::Served, None) => None,
-            (Outcome::Refused(status), None) => Some(Outcome::Blocked(status)),
-            // Such a service is down, which is reported without requests, or it was stopped on purpose.
-            (Outcome::Failed(503), None) if self.route.as_ref().is_some_and(|it| it.has_no_task()) => {
-                Some(Outcome::Blocked(status))
-            }
-            (outcome, _) => Some(outcome),
-        };
-        if let Some((route, outcome)) = self.route.as_ref().zip(outcome) {
-            route.counters.outcomes.count(outcome, self.visit, || route.changed_at());
+        if let Some(route) = &self.route {
+            lock(&route.counters.outcomes).count(status, request_duration, progress.task.is_some());
         }
         let Some((method, host, uri)) = &self.logged else { return };
         state.access_log.append(&Record {

@@ -17,7 +17,6 @@ use crate::body::{RequestBody, ResponseBody, TaskBody};
 use crate::client_stream::StreamControl;
 use crate::exchange::Exchange;
 use crate::interim::InterimRelay;
-use crate::outcomes::Outcome;
 use crate::pool::{Backend, Kind};
 use crate::refusal::Refusal;
 use crate::request::path_and_query;
@@ -63,7 +62,6 @@ pub(crate) async fn forward(
         sticky_cookie.and_then(|sticky_cookie| headers::cookie(request.headers(), &sticky_cookie.name)).map(Vec::from);
     let has_upload = !request.body().is_end_stream();
     let is_repeatable = request.method().is_idempotent() && !has_upload;
-    let is_home_page = request.method().is_safe() && path_and_query(request.uri()) == "/";
     let (mut tried_backends, mut attempts, mut send_count) = (Vec::new(), 0, 0);
     loop {
         let Some(backend) = upstream.choose(cookie.as_deref(), &tried_backends) else {
@@ -116,14 +114,7 @@ pub(crate) async fn forward(
             upload_hold: upload_hold.clone(),
         };
         attempts += 1;
-        let attempt = backend.outcomes.begin();
-        let result = connection_lease.send(request, interim_relay).await;
-        attempt.finish(match result.as_ref().map(Response::status) {
-            Ok(status) if is_home_page && upstream.has_lost_home_page(status) => Outcome::Failed(status.as_u16()),
-            Ok(status) => Outcome::of_status(status.as_u16()),
-            Err(_) => Outcome::Failed(StatusCode::BAD_GATEWAY.as_u16()),
-        });
-        match result {
+        match connection_lease.send(request, interim_relay).await {
             Ok(response) if has_unknown_coding(response.headers()) => {
                 return Err(record_failure(
                     &io::Error::other("unsupported Transfer-Encoding"),

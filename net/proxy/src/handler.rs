@@ -17,7 +17,6 @@ use crate::forward::forward;
 use crate::front::Origin;
 use crate::incoming::Incoming;
 use crate::middleware::{self, Call, ResponseEdit};
-use crate::outcomes::is_redirect_loop;
 use crate::path::is_plain;
 use crate::refusal::{Refusal, respond};
 use crate::request::{self, Host};
@@ -64,10 +63,9 @@ pub(crate) async fn handle(
         None
     };
     let access_log_fields = access_log_fields.filter(|_| !matches!(route_selection, Ok(Selection::Health)));
-    let http_exchange = Exchange::begin(connection, request_origin, route, &request_head, access_log_fields);
+    let http_exchange = Exchange::begin(connection, request_origin, route, access_log_fields);
     let mut response = match route_selection {
         Ok(Selection::Route { host, selected: selected_route }) => {
-            let page = request_head.method.is_safe().then(|| (host.header.clone(), request_head.uri.clone()));
             let call = Call {
                 head: request_head,
                 body: RequestBody::new(incoming_body, &http_exchange),
@@ -80,14 +78,7 @@ pub(crate) async fn handle(
                 response = serve_route(call, &selected_route, &mut response_edits) => response,
                 () = http_exchange.idle() => TIMED_OUT.into(),
             };
-            let response = middleware::finish(response_edits, response, &http_exchange).await;
-            let scheme = http_exchange.origin.scheme;
-            if page.is_some_and(|(host, uri)| is_redirect_loop(&response, scheme, &host, request::path_and_query(&uri)))
-            {
-                let mut progress = http_exchange.progress();
-                (progress.is_redirect_loop, progress.error) = (true, Some("a redirect to the same URL".to_owned()));
-            }
-            response
+            middleware::finish(response_edits, response, &http_exchange).await
         }
         Ok(Selection::Challenge(key_authorization)) => respond(StatusCode::OK, key_authorization),
         Ok(Selection::Health) => health_response(),

@@ -29,7 +29,6 @@ pub mod metrics;
 mod middleware;
 mod outage;
 mod outcomes;
-mod pages;
 mod path;
 mod pool;
 pub mod process;
@@ -54,7 +53,6 @@ pub use limits::Limits;
 pub use metrics::Metrics;
 pub use outage::RouteFailure;
 pub use outcomes::Outcomes;
-pub use pages::SavedPages;
 pub use pool::SocketFactory;
 pub use server::{Options, Proxy};
 

@@ -45,7 +45,7 @@ pub struct RouteMetrics {
 #[derive(Default)]
 pub(crate) struct RouteCounters {
     pub metrics: Mutex<RouteMetrics>,
-    pub outcomes: crate::outcomes::Counters,
+    pub outcomes: Mutex<crate::Outcomes>,
 }
 
 impl RouteMetrics {

@@ -25,7 +25,6 @@ use crate::incoming::Incoming;
 use crate::interim::InterimRelay;
 use crate::limits::BUFFER_BYTES;
 use crate::lock;
-use crate::outcomes::Counters;
 use crate::task_tls::{TaskConnector, is_protocol_refused};
 
 /// The timeout for connecting to a backend. It allows for two lost SYN packets.
@@ -77,7 +76,6 @@ pub(crate) struct Backend {
     pub address: SocketAddr,
     /// The sticky-session cookie value that selects this backend. It is the same on every node.
     pub cookie: String,
-    pub outcomes: Counters,
     transport: Transport,
     pool: Mutex<Pool>,
 }
@@ -163,8 +161,7 @@ impl Backend {
     pub(crate) fn new(id: &str, address: SocketAddr, transport: Transport) -> Arc<Self> {
         let digest = ring::digest::digest(&ring::digest::SHA256, id.as_bytes());
         let sticky_cookie = hex::encode(&digest.as_ref()[..8]);
-        let (outcomes, pool) = Default::default();
-        Arc::new(Self { id: id.into(), address, cookie: sticky_cookie, outcomes, transport, pool })
+        Arc::new(Self { id: id.into(), address, cookie: sticky_cookie, transport, pool: Mutex::default() })
     }
 
     /// Stops pooling connections to this backend, because a draining task is stopped only once it has no connections.

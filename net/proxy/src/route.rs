@@ -50,16 +50,6 @@ pub(crate) struct CompiledRoute {
 }
 
 impl CompiledRoute {
-    /// When the route or its tasks last changed.
-    pub(crate) fn changed_at(&self) -> Option<tokio::time::Instant> {
-        let upstream = &self.destination.as_ref()?.upstream;
-        upstream.changed_at().max(*crate::lock(&upstream.routed_at))
-    }
-
-    pub(crate) fn has_no_task(&self) -> bool {
-        self.destination.as_ref().is_some_and(|destination| destination.upstream.backends().is_empty())
-    }
-
     /// Compiles `route` for serving requests. Fails only if its matching rule is invalid. Any other error, such as an invalid middleware,
     /// is stored in the `steps` field, so that the route still matches its requests and rejects them.
     pub(crate) fn new(

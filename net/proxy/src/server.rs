@@ -127,17 +127,9 @@ impl Proxy {
         lock(&self.0.configuration).route_failures()
     }
 
-    /// The counts of served and failed requests of the current routes and tasks.
+    /// The counts of served and failed requests of the current routes.
     pub fn outcomes(&self) -> Vec<crate::Outcomes> {
         lock(&self.0.configuration).outcomes()
-    }
-
-    pub(crate) fn save_pages(&self) -> crate::SavedPages {
-        lock(&self.0.configuration).save_pages()
-    }
-
-    pub(crate) fn restore_pages(&self, saved: &crate::SavedPages) {
-        lock(&self.0.configuration).restore_pages(saved);
     }
 
     /// Returns the proxy's current connection and request counters.

@@ -12,12 +12,9 @@ use tokio::time::Instant;
 
 use crate::middleware::CompileError;
 use crate::outage::Outage;
-use crate::outcomes::Outcomes;
 use crate::pool::{Backend, Transport};
 use crate::task_tls::TaskConnector;
 use crate::{lock, tls};
-use http::StatusCode;
-use std::sync::atomic::AtomicBool;
 
 /// The upstream servers to which the proxy forwards a request.
 pub(crate) struct Destination {
@@ -110,11 +107,6 @@ impl Upstreams {
         Ok(upstream)
     }
 
-    pub(crate) fn task_outcomes(&self) -> Vec<Outcomes> {
-        let services = self.0.iter().filter(|((key, _), _)| matches!(key, Key::Service(..)));
-        services.flat_map(|(_, upstream)| upstream.backends()).map(|it| it.outcomes.read(&it.id)).collect()
-    }
-
     /// The upstreams with a suspected or confirmed outage.
     pub(crate) fn with_outage(&self) -> Vec<Arc<Upstream>> {
         self.0.values().filter(|upstream| lock(&upstream.outage).is_some()).cloned().collect()
@@ -144,7 +136,6 @@ impl Upstreams {
 pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
-    has_served_home_page: AtomicBool,
     pub outage: Mutex<Option<Outage>>,
     /// When a route to this upstream was last added or changed.
     pub routed_at: Mutex<Option<Instant>>,
@@ -213,12 +204,6 @@ impl Upstream {
     /// Marks the backends for probing, after a connection to one of them has failed.
     pub(crate) fn suspect_outage(&self) {
         lock(&self.outage).get_or_insert_with(|| Outage { since: Instant::now(), error: None });
-    }
-
-    /// Notes the status of a response for `/`, and returns whether it is 404 although a task has served that page.
-    pub(crate) fn has_lost_home_page(&self, status: StatusCode) -> bool {
-        self.has_served_home_page.fetch_or(status.is_success() || status.is_redirection(), Relaxed)
-            && status == StatusCode::NOT_FOUND
     }
 
     /// When a task was last added or removed.

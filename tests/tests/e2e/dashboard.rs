@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skep_tests::api::{client, finish, script};
+use skep_tests::dashboard::Feed;
 use skep_tests::program::{self, Followed};
 use skep_tests::swarm::{self, wait_running};
 use skep_tests::{Lab, Node, wait_until};
@@ -82,29 +83,17 @@ fn dashboard_requires_token_and_is_read_only_by_default() {
     assert!(base_url.starts_with("https://"), "{address}");
     let auth_header = format!("Authorization: Bearer {token}");
     assert!(curl_request(node, &[&address]).1.contains("<title>skep</title>"));
-    for unknown in ["feed", "feed?token=wrong", "logs/web", "volumes", "routes", "status", "services/web/spec"] {
+    for unknown in ["feed", "feed?token=wrong", "events", "volumes", "routes", "status", "services/web/spec"] {
         let (status, body) = curl_request(node, &[&format!("{base_url}{unknown}")]);
         assert!(status == "401" && body.contains("skep dashboard"), "{status} {body}");
     }
     assert_eq!(curl_request(node, &["-H", &auth_header, &format!("{base_url}nothing")]).0, "404");
 
-    let follow = |path: &str| {
-        let mut command = node.namespace.command();
-        Followed::start(command.args(["curl", "-skN", "-H", &auth_header, &format!("{base_url}{path}")])).unwrap()
-    };
-    let mut feed = follow("feed");
-    feed.until("\"name\":\"web\"");
     node.skep(&["service", "scale", "-d", "web=2"]).ok();
-    feed.until("\"replicas\":2");
-    feed.stop();
-    let mut logs = follow("logs/web");
-    logs.until("\"text\":\"hello\"");
-    logs.stop();
 
     let json = "Content-Type: application/json";
-    let (scale, shell) =
-        (format!("{base_url}services/web/scale"), format!("{base_url}tasks/web/shell?rows=24&columns=80"));
-    for arguments in [&["-H", json, "-d", "{\"replicas\":3}", &scale][..], &[&shell]] {
+    let (scale, shell) = (format!("{base_url}apply"), format!("{base_url}tasks/web/shell?rows=24&columns=80"));
+    for arguments in [&["-H", json, "-d", r#"{"id":"web","action":"scale","replicas":3}"#, &scale][..], &[&shell]] {
         let (status, body) = curl_request(node, &[&["-H", auth_header.as_str()][..], arguments].concat());
         assert!(status == "403" && body.contains("--allow-changes"), "{status} {body}");
     }
@@ -112,6 +101,60 @@ fn dashboard_requires_token_and_is_read_only_by_default() {
     assert_eq!(curl_request(node, &strange).0, "403");
     let replicas = ["service", "inspect", "--format", "{{.Spec.Mode.Replicated.Replicas}}", "web"];
     assert_eq!(node.skep(&replicas).ok(), "2");
+    serving.stop();
+}
+
+#[test]
+fn one_connection_carries_the_swarms_changes_and_a_log() {
+    let lab = with_web();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let mut feed = Feed::open(node, &address).unwrap();
+    feed.until("\"name\":\"web\"").unwrap();
+    feed.request_log(&json!({ "name": "web", "tail": 1 })).unwrap();
+    feed.until("\"log\":\"hello\"").unwrap();
+    node.skep(&["service", "scale", "-d", "web=2"]).ok();
+    feed.until("\"replicas\":2").unwrap();
+    serving.stop();
+}
+
+/// Plans a change, and applies it with the plan's target. Returns the plan and the result.
+#[track_caller]
+fn plan_and_apply(node: &Node, address: &str, mut change: Value) -> [String; 2] {
+    ["plan", "apply"].map(|path| {
+        let (url, request) = (address.replace("?token=", &format!("{path}?token=")), change.to_string());
+        let (_, body) = curl_request(node, &["-H", "Content-Type: application/json", "-d", &request, &url]);
+        change["target"] = serde_json::from_str::<Value>(&body).unwrap()["target"].clone();
+        body
+    })
+}
+
+#[test]
+fn plan_of_a_rollback_says_which_version_will_run() {
+    let lab = with_web();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+    let roll_back = || plan_and_apply(node, &address, json!({ "id": "web", "action": "roll_back" }));
+    plan_and_apply(node, &address, json!({ "id": "web", "action": "scale", "replicas": 0 }));
+    assert!(roll_back()[0].contains("the tasks keep their version"));
+    node.skep(&["service", "update", "-d", "--replicas", "0", "--image", "nginx", "web"]).ok();
+    let [plan, result] = roll_back();
+    assert!(plan.contains("\"after\":\"busybox") && result.contains("has started"), "{plan} {result}");
+    assert!(roll_back()[0].contains("brings back the version that the last rollback has removed"));
+    serving.stop();
+}
+
+#[test]
+fn plan_and_result_of_a_drain_name_the_task_that_stays() {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    let node = lab.node(1);
+    let create = "service create -q --name db --init --constraint node.role==worker --mount src=data,dst=/data busybox sleep 1000";
+    node.skep(&Vec::from_iter(create.split(' '))).ok();
+    node.skep(&["service", "exec", "db", "touch", "/data/row"]).ok();
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+    let [plan, result] = plan_and_apply(node, &address, json!({ "id": "node2", "action": "drain" }));
+    assert!(plan.contains("db.1 stays") && result.contains("db.1: stays on its drained node"), "{plan} {result}");
     serving.stop();
 }
 
@@ -131,17 +174,14 @@ fn dashboard_socket_accepts_changes_with_allow_changes() {
     // Other host names are rejected: anyone can point a DNS name at the user's machine.
     assert_eq!(request_status(&["http://example.com:8080/"]), "403");
     let json = ["-H", "Content-Type: application/json", "-d"];
-    let change =
-        |body: &str, path: &str| request_status(&[&json[..], &[body, &format!("http://localhost/{path}")]].concat());
-    assert_eq!(change("{\"replicas\":2}", "services/web/scale"), "200");
+    let change = |body: Value| request_status(&[&json[..], &[&body.to_string(), "http://localhost/apply"]].concat());
+    assert_eq!(change(json!({ "id": "web", "action": "scale", "replicas": 2 })), "200");
     wait_running(node, "web", 2);
-    assert_eq!(change("{\"step\":\"roll_back\"}", "services/web/step"), "200");
-    wait_running(node, "web", 1);
-    assert_eq!(change("{}", "services/web/restart"), "200");
-    assert_eq!(change("{\"availability\":\"nowhere\"}", "nodes/self/availability"), "400");
-    assert_eq!(change("{\"availability\":\"pause\"}", "nodes/self/availability"), "200");
+    assert_eq!(change(json!({ "id": "web", "action": "restart" })), "200");
+    assert_eq!(change(json!({ "id": "self", "action": "nowhere" })), "422");
+    assert_eq!(change(json!({ "id": "self", "action": "pause" })), "200");
     assert_eq!(node.skep(&["node", "ls", "--format", "{{.Availability}}"]).ok(), "Pause");
-    assert_eq!(change("{\"replicas\":2}", "services/none/scale"), "404");
+    assert_eq!(change(json!({ "id": "none", "action": "scale", "replicas": 2 })), "404");
     serving.stop();
 }
 
@@ -172,18 +212,15 @@ fn dashboard_serves_volumes_and_their_problems() {
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let url = |path: &str| address.replace("?token=", &format!("{path}?token="));
     wait_for_body(node, &address, "status", "backup-failed");
-    let mut feed = Followed::start(node.namespace.command().args(["curl", "-skN", &url("feed")])).unwrap();
-    feed.until("<u>broken");
-    feed.stop();
+    Feed::open(node, &address).unwrap().until("<u>broken").unwrap();
     let (status, body) = curl_request(node, &[&url("volumes")]);
     assert_eq!(status, "200", "{body}");
     let response: Value = serde_json::from_str(&body).unwrap();
     let volume = response["Volumes"].as_array().unwrap().iter().find(|volume| volume["Node"] == "node2").unwrap();
     assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
     assert_eq!(response["Warnings"], json!([]));
-    let rollback = ["-H", "Content-Type: application/json", "-d", "{\"step\":\"roll_back\"}", &url("services/db/step")];
-    let (status, body) = curl_request(node, &rollback);
-    assert_eq!(status, "200", "{body}");
+    let [_, result] = plan_and_apply(node, &address, json!({ "id": "db", "action": "roll_back" }));
+    assert!(result.contains("has started"), "{result}");
     serving.stop();
 }
 
@@ -203,7 +240,7 @@ fn with_routes() -> Lab {
 fn dashboard_serves_routes_and_their_errors() {
     let lab = with_routes();
     let node = lab.node(1);
-    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let body = wait_until(Duration::from_secs(60), "the route's error", || {
         let (_, body) = curl_request(node, &[&address.replace("?token=", "routes?token=")]);
         if body.contains("<u>broken") { Ok(body) } else { Err(body) }
@@ -238,8 +275,8 @@ fn with_stack() -> Lab {
         node.skep(&["stack", "deploy", "--detach=false", "--message", &message, "-c", file.to_str().unwrap(), "shop"])
             .ok();
     }
-    let job = "service create -d --name migrate --mode replicated-job --restart-condition none busybox false";
-    node.skep(&job.split(' ').collect::<Vec<_>>()).ok();
+    let job = "service create -d --name migrate --mode replicated-job --restart-condition none busybox sh -c";
+    node.skep(&Vec::from_iter(job.split(' ').chain(["echo '<u>FATAL: cannot connect'; exit 3"]))).ok();
     lab
 }
 
@@ -269,24 +306,99 @@ fn dashboard_serves_problems_and_log_searches() {
     let node = lab.node(1);
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
     let wait_for = |path, expected| wait_for_body(node, &address, path, expected);
-    let status: Value = serde_json::from_str(&wait_for("status", "job-failed")).unwrap();
+    let status: Value = serde_json::from_str(&wait_for("status", "<u>FATAL: cannot connect")).unwrap();
     let job = node.skep(&["service", "inspect", "--format", "{{.ID}}", "migrate"]).ok();
     assert_eq!(status["services"][&job]["state"], "failed", "{status}");
+    let listed = node.skep(&["service", "ls", "--filter", "name=migrate", "--format", "{{.Replicas}}"]).ok();
+    assert_eq!(status["counts"][&job]["text"], listed, "{status}");
     wait_for("status", "usedBytes");
+    assert!(!wait_for("events?hours=1", "\"exitCode\":\"3\"").contains("\"assigned\""));
 
-    for path in ["stacks/shop/logs?grep=order", "logs/shop_web?grep=order"] {
-        let body = wait_for(path, "Order 2");
-        assert_eq!(body.matches("\"name\":\"shop_web.1\"").count(), 2, "{body}");
+    let mut feed = Feed::open(node, &address).unwrap();
+    let mut search = |request: Value| feed.request_log(&request).and_then(|()| feed.until("isEnd")).unwrap();
+    for (name, is_stack) in [("shop", true), ("shop_web", false)] {
+        let found = search(json!({ "name": name, "isStack": is_stack, "grep": "order" }));
+        assert_eq!(found.matches("\"name\":\"shop_web.1\"").count(), 2, "{found}");
     }
-    let body = wait_for("stacks/shop/logs?grep=.", "Only the newest 5000");
-    assert!(body.contains("Order 2") && body.matches("shop_web.1").count() == 5000);
-    assert_eq!(wait_for("logs/shop_web?until=2020-01-01T00:00:00Z", "end").trim(), "event: end\ndata: null");
-    wait_for("logs/shop_web?grep=(", "event: failure");
+    let found = search(json!({ "name": "shop_web", "grep": ".", "isRegex": true }));
+    assert!(found.contains("Only the newest 5000") && found.contains("Order 2"));
+    assert_eq!(found.matches("shop_web.1").count(), 5000);
+    assert!(!search(json!({ "name": "shop_web", "until": "2020-01-01T00:00:00Z" })).contains("shop_web.1"));
+    assert!(!search(json!({ "name": "shop_web", "grep": "(" })).contains("failure"));
+    assert!(search(json!({ "name": "shop_web", "grep": "(", "isRegex": true })).contains("\"isFinal\":true"));
 
     // The last report is not served once the agent cannot confirm it.
     node.skep(&["swarm", "leave", "--force"]).ok();
     wait_for("status", "\"message\":");
     assert_eq!(get(node, &address, "status").0, "503");
+    serving.stop();
+}
+
+/// A stack that has `MARKER` in each field that may hold a credential. Each service but `fine` fails because of such a field.
+const MARKED_STACK: &str = r#"
+x-task: &task {image: busybox, init: true, command: [sh, -c, "sleep 1000 # MARKER"], deploy: {restart_policy: {condition: none}}}
+services:
+  fine:
+    <<: *task
+    environment: {KEY: MARKER}
+    labels: {key: MARKER}
+    configs: [settings]
+    volumes: ["data:/data"]
+    pre_stop: [{command: "echo MARKER", environment: {KEY: MARKER}}]
+    deploy:
+      labels:
+        key: MARKER
+        traefik.enable: "true"
+        traefik.http.routers.old.rule: Host(`old.test`) && Header(`Key`, `MARKER`)
+        traefik.http.routers.old.middlewares: login
+        traefik.http.middlewares.login.basicauth.users: MARKER
+        traefik.http.routers.bad.rule: Host(`bad.test`) && Nonsense(`MARKER`)
+        traefik.http.services.old.loadbalancer.server.port: "80"
+    x-skep:
+      routes: ["a.test:80,tls=off,forward-auth=http://shop_fine:81/check?key=MARKER", "b.test:80,tls=off,request-header=Key:MARKER"]
+  command: {<<: *task, init: false, command: ["mysql -pMARKER"]}
+  health: {<<: *task, healthcheck: {test: "echo MARKER; false", interval: 1s, retries: 1}}
+  hook: {<<: *task, post_start: [{command: "MARKER"}]}
+  output: {<<: *task, post_start: [{command: "sh -c 'echo MARKER; false'"}]}
+  mount: {<<: *task, volumes: ["share:/share"]}
+  driver: {<<: *task, logging: {driver: syslog, options: {syslog-address: "tcp://127.0.0.1:1", tag: MARKER}}}
+configs: {settings: {content: MARKER}}
+volumes:
+  data: {labels: {key: MARKER}}
+  share: {driver_opts: {type: tmpfs, device: tmpfs, o: "password=MARKER"}}
+networks: {default: {labels: {key: MARKER}}}
+"#;
+
+#[test]
+fn read_only_dashboard_has_no_value_of_a_spec_in_any_response() {
+    let lab = Lab::new(1).unwrap();
+    let node = lab.node(1);
+    let run = |line: &str| node.skep(&Vec::from_iter(line.split(' '))).ok();
+    swarm::init(node);
+    run("swarm update --proxy on --proxy-labels traefik");
+    run("node update --label-add key=MARKER node1");
+    let file = lab.directory().join("shop.yaml");
+    for text in ["services: {fine: {image: busybox, command: sleep 1000, init: true}}", MARKED_STACK] {
+        std::fs::write(&file, text).unwrap();
+        run(&format!("stack deploy --detach --atomic=false -c {} shop", file.display()));
+    }
+    let services = ["fine", "command", "health", "hook", "output", "mount", "driver"];
+    wait_until(Duration::from_secs(90), "the errors", || {
+        let errors = run("stack ps --no-trunc --format {{.Error}} shop");
+        (errors.matches("MARKER").count() >= 4).then_some(()).ok_or(errors)
+    });
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+    let mut responses = vec![Feed::open(node, &address).unwrap().until("shop_fine").unwrap()];
+    let paths = ["status", "events?hours=1", "routes", "volumes", "stacks/shop/releases", "stacks/shop/diff/1/2"];
+    for path in paths.map(str::to_owned).into_iter().chain(services.map(|name| format!("services/shop_{name}/spec"))) {
+        let (status, body) = get(node, &address, &path);
+        assert_eq!(status, "200", "{path}: {body}");
+        responses.push(body);
+    }
+    let responses = responses.concat();
+    let leaks = responses.match_indices("MARKER").map(|(index, _)| &responses[index.saturating_sub(150)..index]);
+    assert_eq!(Vec::from_iter(leaks), [""; 0]);
+    assert!(responses.contains("executable file not found") && responses.contains("forward-auth"), "{responses}");
     serving.stop();
 }
 
@@ -324,14 +436,90 @@ mod extended {
         check_view(&with_web(), "shell");
     }
 
+    #[test]
+    fn dashboard_in_browser_leads_from_a_problem_to_its_logs_and_to_the_last_good_release() {
+        let lab = with_stack();
+        let crash = "services: {web: {image: busybox, command: [sh, -c, 'echo FATAL: no database; exit 3'], volumes: ['data:/data']}}\n\
+                     volumes: {data: }";
+        let file = lab.directory().join("shop.yaml");
+        std::fs::write(&file, crash).unwrap();
+        wait_until(Duration::from_secs(60), "the job's failure", || {
+            let tasks = lab.node(1).skep(&["service", "ps", "migrate"]).ok();
+            tasks.contains("Failed").then_some(()).ok_or(tasks)
+        });
+        lab.node(1).skep(&["service", "rm", "migrate"]).ok();
+        lab.node(1).skep(&["stack", "deploy", "--atomic=false", "-c", file.to_str().unwrap(), "shop"]).fails(1);
+        check_view(&lab, "repair");
+    }
+
+    #[test]
+    fn dashboard_in_browser_follows_a_log_through_an_outage_of_the_agent() {
+        let lab = Lab::new(1).unwrap();
+        let node = lab.node(1);
+        swarm::init(node);
+        let program = "for line in $(seq 9999); do echo line $line $(seq 200); sleep 0.2; done";
+        node.skep(&["service", "create", "-q", "--init", "--name", "web", "busybox", "sh", "-c", program]).ok();
+        let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0"]);
+        let mut browser = Followed::start(&mut browser(node, &address, "outage")).unwrap();
+        browser.until("following");
+        node.stop_agent();
+        browser.until("interrupted");
+        node.start_agent().unwrap();
+        browser.until("ok");
+        serving.stop();
+    }
+
+    #[test]
+    fn dashboard_in_browser_works_in_many_tabs_beside_an_old_link_and_on_a_phone() {
+        check_view(&with_web(), "tabs");
+    }
+
+    #[test]
+    fn dashboard_in_browser_works_through_the_printed_ssh_tunnel() {
+        let lab = Lab::new(2).unwrap();
+        let (remote, laptop) = (skep_tests::ssh::Remote::start(&lab, 1).unwrap(), lab.node(2));
+        let node = &remote.host.node;
+        swarm::init(node);
+        node.skep(&[
+            "service",
+            "create",
+            "-q",
+            "--init",
+            "--name",
+            "web",
+            "busybox",
+            "sh",
+            "-c",
+            "echo hello; sleep 1000",
+        ])
+        .ok();
+        let mut serving = Followed::start(&mut node.command(&["dashboard"])).unwrap();
+        let printed =
+            serving.until("ssh -N").pop().unwrap().replace(&format!(" {}", node.name), &format!(" {}", node.address));
+        let mut ssh = laptop.namespace.command();
+        let _tunnel =
+            program::start(ssh.args(["sh", "-c", &format!("exec {printed}")]).env("PATH", remote.path())).unwrap();
+        wait_for_body(laptop, "http://localhost:8080/?token=", "status", "hasLeader");
+        assert!(finish(&mut browser(laptop, "http://localhost:8080/", "tunnel")).ok().ends_with("ok"));
+        serving.stop();
+    }
+
+    fn browser(node: &Node, address: &str, view: &str) -> std::process::Command {
+        let mut command = node.namespace.command();
+        command
+            .arg("node")
+            .arg(script("dashboard.js"))
+            .args([address, view])
+            .args(node.agents().iter().map(i32::to_string));
+        command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
+        command
+    }
+
     fn check_view(lab: &Lab, view: &str) {
         let node = lab.node(1);
-        let changes = format!("--allow-changes={}", ["changes", "stack", "shell"].contains(&view));
+        let changes = format!("--allow-changes={}", !["routes", "stale", "tabs"].contains(&view));
         let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", &changes]);
-        let mut command = node.namespace.command();
-        command.arg("node").arg(script("dashboard.js")).args([&address, view, &node.agents()[0].to_string()]);
-        command.env("NODE_PATH", client("node/node_modules").unwrap()).env("HOME", &node.home);
-        assert!(finish(&mut command).ok().ends_with("ok"));
+        assert!(finish(&mut browser(node, &address, view)).ok().ends_with("ok"));
         serving.stop();
     }
 }

@@ -112,6 +112,7 @@ mod stack_history;
 mod stacks;
 mod status;
 mod status_outcomes;
+mod status_releases;
 mod strange_clients;
 mod subnets;
 mod swarm;

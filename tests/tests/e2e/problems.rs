@@ -123,10 +123,25 @@ impl<'a> Observed<'a> {
                 self.run("node1 alert test ops");
             }
             rows.iter().for_each(|row| self.wait_for(row, true));
-            rows.iter().for_each(|row| self.run(text(row, "repair")));
+            rows.iter().for_each(|row| self.follow_remedy(row));
             rows.iter().for_each(|row| self.wait_for(row, false));
         }
         self.wait_until_healthy();
+    }
+
+    /// Does the user's part of the printed remedy, and then runs each command that it says to run.
+    fn follow_remedy(&self, row: &Value) {
+        let listed = self.lab.node(1).skep(&["status", "--format", "{{.Kind}} {{.Object}}: {{.Remedy}}"]).stdout;
+        let prefix = format!("{}: ", text(row, "problem"));
+        let remedy = listed.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_default();
+        eprintln!("{prefix}{remedy}");
+        assert!(row.get("repair").is_some() || remedy.contains("run `skep "), "{listed}");
+        row.get("repair").and_then(Value::as_str).into_iter().for_each(|script| self.run(script));
+        for (command, rest) in remedy.split("run `skep ").skip(1).filter_map(|part| part.split_once('`')) {
+            let node = self.lab.nodes.iter().find(|node| rest.starts_with(&format!(" on {}", node.name)));
+            let (node, words) = (node.unwrap_or(self.lab.node(1)), Vec::from_iter(command.split(' ')));
+            wait_until(LIMIT, command, || node.skep(&words).success().map_err(|it| format!("{it:#}")));
+        }
     }
 
     fn wait_until_healthy(&self) {

@@ -3,8 +3,6 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use skep_tests::lab::memory_at;
 use skep_tests::program::tool;
 use skep_tests::{Lab, Node, swarm, wait_until};
@@ -72,69 +70,17 @@ fn request(node: &Node) -> String {
 }
 
 #[test]
-fn one_replica_that_has_lost_its_home_page_is_named() {
+fn one_replica_of_three_that_answers_with_errors_is_a_problem() {
     let lab = Lab::new(1).unwrap();
     let node = start(&lab);
     start_site(node, 3, 200);
     wait_until(LIMIT, "a page", || (request(node) == "200").then_some(()).ok_or(String::new()));
     let container = run(node, "ps -q --filter name=web.2");
-    node.skep(&["exec", container.trim(), "sh", "-c", "echo 404 >/status"]).ok();
-    wait_until(LIMIT, "the replica", || {
+    node.skep(&["exec", container.trim(), "sh", "-c", "echo 500 >/status"]).ok();
+    wait_until(LIMIT, "the route", || {
         let (responses, listed) = ([(); 3].map(|()| request(node)), problems(node));
-        listed.contains(" to web.2 fail").then_some(()).ok_or(format!("{responses:?} {listed}"))
+        listed.contains("got status 500").then_some(()).ok_or(format!("{responses:?} {listed}"))
     });
-}
-
-/// The statuses that six clients get, each for another order.
-fn request_orders(node: &Node) -> Vec<String> {
-    let request = |number| {
-        let (client, url) = (format!("127.0.0.{number}"), format!("http://{}/orders/{number}", node.address));
-        let curl = ["curl", "-so/dev/null", "-w%{http_code}", "--interface", &client, "-HHost: web.test", &url];
-        node.namespace.tool(&curl).unwrap_or_default()
-    };
-    (1..=6).map(request).collect()
-}
-
-/// Sends requests until all get `status`, and the route's problem is as expected.
-fn wait_for_orders(node: &Node, status: &str, problem: Option<&str>) {
-    wait_until(LIMIT, status, || {
-        let responses = request_orders(node);
-        let listed = node.skep(&["status", "--kind", "route", "--format", "{{.Cause}}: {{.Remedy}}"]).stdout;
-        let is_listed_so = problem.map_or(listed.is_empty(), |problem| listed.contains(problem));
-        (responses == [status; 6] && is_listed_so).then_some(()).ok_or(format!("{responses:?} {listed}"))
-    });
-}
-
-#[test]
-fn update_after_which_all_clients_are_refused_is_a_problem_even_after_the_proxy_has_restarted() {
-    let lab = Lab::new(1).unwrap();
-    let node = start(&lab);
-    start_site(node, 1, 200);
-    wait_for_orders(node, "200", None);
-    run(node, "service update -q --update-monitor 0s --env-add STATUS=401 web");
-    wait_for_orders(node, "401", Some("status 401"));
-    wait_until(LIMIT, "the saved pages", || {
-        let saved = std::fs::read_to_string(node.root.join("proxy/pages.json")).unwrap_or_default();
-        saved.contains("web.test").then_some(()).ok_or(saved)
-    });
-    node.kill_agent();
-    node.proxies().into_iter().for_each(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap());
-    node.start_agent().unwrap();
-    wait_for_orders(node, "401", Some("status 401"));
-}
-
-#[test]
-fn allow_list_that_locks_all_clients_out_is_a_problem_whose_remedy_ends_it() {
-    let lab = Lab::new(1).unwrap();
-    let node = start(&lab);
-    start_site(node, 1, 200);
-    wait_for_orders(node, "200", None);
-    run(node, "service update -q --route-add web.test:80,tls=off,allow=192.0.2.0/24 web");
-    wait_for_orders(node, "403", Some("from the proxy itself: check the route's options"));
-    run(node, "service rollback -q web");
-    assert!(node.skep(&["route", "ls"]).stderr.contains("skep route accept"));
-    run(node, "route accept web.test");
-    wait_for_orders(node, "200", None);
 }
 
 #[test]
@@ -229,27 +175,15 @@ mod extended {
     use super::*;
 
     #[test]
-    fn lasting_failure_outlives_its_traffic_an_update_and_the_agent_until_a_request_succeeds() {
+    fn failing_route_ends_without_further_requests() {
         let lab = Lab::new(1).unwrap();
         let node = start(&lab);
         start_site(node, 1, 500);
-        wait_until(LIMIT + LIMIT, "the saved failure", || {
-            let response = request(node);
-            let saved = std::fs::read_to_string(node.root.join("proxy/failures.json")).unwrap_or_default();
-            saved.contains("web.test").then_some(()).ok_or(response + &saved)
+        wait_until(LIMIT, "the route", || {
+            let (response, listed) = (request(node), problems(node));
+            listed.starts_with("route web.test").then_some(()).ok_or(response + &listed)
         });
-        run(node, "service update -q --label-add team=web web");
-        node.kill_agent();
-        node.start_agent().unwrap();
-        wait_until(LIMIT, "the route, without requests", || {
-            let listed = node.skep(&["status", "--format", "{{.Object}}: {{.Remedy}}"]).stdout;
-            listed
-                .starts_with("web.test: if it is repaired, send a few requests through node1")
-                .then_some(())
-                .ok_or(listed)
-        });
-        node.skep(&["exec", &swarm::container_of(node, "web"), "sh", "-c", "echo 200 >/status"]).ok();
-        wait_for_orders(node, "200", None);
+        wait_until(LIMIT + LIMIT, "no problems", || node.skep(&["status"]).success().map_err(|it| format!("{it:#}")));
     }
 
     #[test]

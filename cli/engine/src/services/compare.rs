@@ -107,11 +107,19 @@ impl Swarm {
     ///
     /// # Errors
     /// Same errors as the rollback.
-    pub(crate) async fn preview_service_rollback(&self, name: &str) -> Result<(String, Comparison)> {
+    pub(crate) async fn preview_service_rollback(&self, name: &str) -> Result<(String, Comparison, Vec<String>)> {
         let service = self.find_service(name).await?;
-        let comparison =
-            Comparison::from_specs(&service.spec.clone().unwrap_or_default(), require_previous_spec(&service, name)?);
-        Ok((service.id, comparison))
+        let (current, previous) = (service.spec.clone().unwrap_or_default(), require_previous_spec(&service, name)?);
+        let mut warnings = self.volume_warnings_for_change(Some(&service), previous).await?;
+        if current.task == previous.task {
+            warnings.push(
+                "the tasks keep their version: a rollback undoes only the last change, which left them as they were"
+                    .to_owned(),
+            );
+        } else if model::Service::from(service.clone()).has_rollback_status() {
+            warnings.push("this brings back the version that the last rollback has removed".to_owned());
+        }
+        Ok((service.id.clone(), Comparison::from_specs(&current, previous), warnings))
     }
 
     /// Resolves an image to a digest in the same way as for a new service.

@@ -7,6 +7,7 @@ mod check;
 pub(crate) mod compare;
 mod defaults;
 pub mod drain;
+mod drain_plan;
 pub mod edit;
 pub mod image;
 pub mod logs;

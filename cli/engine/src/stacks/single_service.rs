@@ -31,8 +31,8 @@ impl Swarm {
     /// # Errors
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::BadArgument`] if the service was never updated.
     pub async fn plan_roll_back(&self, name: &str) -> Result<Plan> {
-        let (id, spec_comparison) = self.preview_service_rollback(name).await?;
-        self.plan_single_service_change(id, spec_comparison, Vec::new()).await
+        let (id, spec_comparison, warnings) = self.preview_service_rollback(name).await?;
+        self.plan_single_service_change(id, spec_comparison, warnings).await
     }
 
     async fn plan_single_service_change(

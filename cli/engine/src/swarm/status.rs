@@ -1,19 +1,32 @@
 //! The swarm's problems: `skep status`.
 
+use std::collections::BTreeMap;
+use std::future::ready;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::future::join_all;
 use skep_cluster::api::GetStatusRequest;
 pub use skep_cluster::api::{GetStatusResponse, Problem, ServiceSummary};
 pub use skep_cluster::problems::Kind;
 use skep_cluster::problems::{merge, no_leader};
+use skep_common::human::ellipsis;
+use tokio::time::timeout;
 
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::services::logs::{FoundLog, LogTarget, SearchLogs, ServiceLog};
 
 /// How long [`Engine::list_problems`] keeps polling while no problem matches the filter and the leader still has checks pending.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(12);
 const PENDING_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How many problems are shown with their log, how much of it, and how long that may take.
+const LOGS_MAX: usize = 20;
+const LOG_LINES: u64 = 5;
+const LOG_LINE_CHARS_MAX: usize = 300;
+const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which problems to list. A problem must match one value of each list that is not empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,6 +80,25 @@ impl Engine {
             }
             tokio::time::sleep(PENDING_INTERVAL).await;
         }
+    }
+
+    /// The last log lines of the tasks that the first problems name, by task ID. A log that does not arrive in time is left out, because
+    /// the problem is worth showing without it.
+    pub async fn problem_logs(&self, problems: &[Problem]) -> BTreeMap<String, Vec<String>> {
+        let search = &SearchLogs { tail: Some(LOG_LINES), ..SearchLogs::default() };
+        let read_log = async |task_id: String| {
+            let logs = self.swarm().await.ok()?.search_logs(LogTarget::Service(&task_id), search).await.ok()?;
+            let to_text = |log: Result<FoundLog>| match log.ok()?.item {
+                ServiceLog::Line(it) => {
+                    Some(ellipsis(String::from_utf8_lossy(&it.line).trim_end(), LOG_LINE_CHARS_MAX))
+                }
+                ServiceLog::Notice(_) => None,
+            };
+            Some((task_id, logs.filter_map(|log| ready(to_text(log))).collect().await))
+        };
+        let task_ids = problems.iter().map(|problem| problem.task_id.clone()).filter(|id| !id.is_empty());
+        let logs = join_all(task_ids.take(LOGS_MAX).map(|id| timeout(LOG_TIMEOUT, read_log(id)))).await;
+        logs.into_iter().flatten().flatten().collect()
     }
 
     async fn filter_problems(&self, problems: &mut Vec<Problem>, filter: &ProblemFilter) -> Result<()> {

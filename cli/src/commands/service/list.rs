@@ -51,37 +51,11 @@ fn service_table_row(service: &Service) -> Value {
         "ID": human::short_id(&service.id),
         "Name": service.name(),
         "Mode": service.spec.mode_word(),
-        "Replicas": format_replica_counts(service),
+        "Replicas": service.replica_counts(),
         "Image": image.map(image::display_name).unwrap_or_default(),
         "Ports": format_ingress_ports(service),
         "Label": service.spec.labels,
     })
-}
-
-/// Formats replica counts as `2/3 (max 1 per node) (autoscale 2-10)`, or as `1/2 (3/5 completed)` for a job.
-fn format_replica_counts(service: &Service) -> String {
-    let task_counts = service.service_status.clone().unwrap_or_default();
-    let (mode, placement) = (&service.spec.mode, service.spec.task_template.placement.as_ref());
-    let max_per_node = placement.and_then(|placement| placement.max_replicas).unwrap_or_default();
-    let completed_count = task_counts.completed_tasks;
-    let suffix = match &mode.replicated_job {
-        Some(job) => format!(" ({completed_count}/{} completed)", job.total_completions.unwrap_or_default()),
-        // Completed tasks no longer count as desired.
-        None if mode.is_job() => {
-            format!(" ({completed_count}/{} completed)", completed_count + task_counts.desired_tasks)
-        }
-        None if max_per_node > 0 => format!(" (max {max_per_node} per node)"),
-        None => String::new(),
-    };
-    let autoscale_suffix = service.spec.autoscale.as_ref().map(|limits| {
-        format!(" (autoscale {}-{})", limits.min_replicas.unwrap_or_default(), limits.max_replicas.unwrap_or_default())
-    });
-    format!(
-        "{}/{}{suffix}{}",
-        task_counts.running_tasks,
-        task_counts.desired_tasks,
-        autoscale_suffix.unwrap_or_default()
-    )
 }
 
 fn format_ingress_ports(service: &Service) -> String {

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
 use skep_base::error::chain_of;
@@ -21,21 +21,17 @@ use skep_cluster::model::Task;
 use skep_cluster::problems::Kind;
 use skep_common::duration::nanoseconds;
 
-use self::requests::{RequestTracker, SavedFailures};
+use self::requests::RequestTracker;
 use self::tunnels::{Replies, TunnelTracker};
 use self::workload::WorkloadTracker;
 use super::volumes::own_disk;
 use super::{EngineHooks, ExecutorState, run_on_own_thread};
-use crate::proxy::memory;
 
 /// How long the node's health report waits for one measurement, such as a disk's usage.
 const TIMEOUT: Duration = Duration::from_secs(10);
-const FILE_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the host's checks run while they find nothing. Otherwise they run in every round.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(45);
-/// How often the knowledge of the proxy's requests is saved.
-const SAVE_INTERVAL: Duration = Duration::from_secs(25);
 
 /// Runs a blocking health measurement, such as reading disk usage, on a dedicated thread. A new call starts only after the previous one has
 /// returned, so a hung call occupies at most one thread.
@@ -62,12 +58,8 @@ pub(super) struct HealthSampler {
     routes: Measurement<Option<Vec<skep_proxy::RouteFailure>>>,
     pings: Measurement<Replies>,
     tunnels: TunnelTracker,
-    metrics: Measurement<Option<requests::Totals>>,
+    outcomes: Measurement<Option<Vec<skep_proxy::Outcomes>>>,
     requests: RequestTracker,
-    saving: Measurement<()>,
-    loading: Measurement<SavedFailures>,
-    /// `None` until the previous agent's failures are loaded.
-    saved_at: Option<Instant>,
     tasks: Measurement<(Vec<Finding>, BTreeSet<PathBuf>)>,
     workload: Arc<Mutex<WorkloadTracker>>,
     /// The host paths of the tasks' writable mounts, the one being measured, and their file systems.
@@ -91,13 +83,15 @@ impl HealthSampler {
         }));
         let proxy = Arc::clone(&executor.proxy);
         let routes = self.routes.take(TIMEOUT, move || proxy.route_failures());
+        let proxy = Arc::clone(&executor.proxy);
+        let outcomes = self.outcomes.take(TIMEOUT, move || proxy.outcomes());
         let peers = executor.lock_endpoint_cache().tunnel_peers();
         let (ping_targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
         let ping_future = self.pings.take(TIMEOUT, move || ping(&executor, &ping_targets));
         let (mounts, current) = (self.mounts.clone(), Arc::clone(&self.current_mount));
         let mount_disks = self.mount_disks.take(TIMEOUT, move || measure_mounts(&mounts, &current));
-        let (disk_measurements, mount_disks, routes, ping_replies) =
-            tokio::join!(disk_measurements, mount_disks, routes, ping_future);
+        let (disk_measurements, mount_disks, routes, outcomes, ping_replies) =
+            tokio::join!(disk_measurements, mount_disks, routes, outcomes, ping_future);
         let hung_mount =
             |error| vec![unmeasured_disk(&self.current_mount.lock().unwrap_or_else(PoisonError::into_inner), error)];
 
@@ -115,24 +109,26 @@ impl HealthSampler {
             error: failure.error,
         };
         self.tunnels.record(&ping_replies.unwrap_or_default());
+        if let Ok(Some(outcomes)) = outcomes {
+            self.requests.record(outcomes, Instant::now());
+        }
         NodeHealth {
             disks: disk_measurements.map(|(_, usage)| usage).collect(),
             routes_incomplete: routes.is_none(),
             failing_routes: routes.into_iter().flatten().map(to_api).collect(),
+            recent_requests: self.requests.report(),
             ..self.tunnels.report()
         }
     }
 
-    /// Checks the host, the tasks and the proxy's requests. Returns within [`TIMEOUT`] and [`FILE_TIMEOUT`].
+    /// Checks the host and the tasks. Returns within [`TIMEOUT`].
     pub(super) async fn find_problems(
         &mut self,
         executor: &Arc<ExecutorState>,
         engine: Option<Arc<dyn EngineHooks>>,
         tasks: Vec<Arc<Task>>,
     ) -> Vec<Finding> {
-        let (now, proxy) = (Instant::now(), Arc::clone(&executor.proxy));
-        let read_totals = move || proxy.outcomes().map(requests::totals);
-        let metrics = self.metrics.take(TIMEOUT, read_totals);
+        let now = Instant::now();
         let (workload, state) = (Arc::clone(&self.workload), Arc::clone(executor));
         let check_tasks = move || {
             let (mut findings, mounts) =
@@ -147,42 +143,14 @@ impl HealthSampler {
         let check_host = async {
             Some(self.host_checks.take(TIMEOUT, engine.filter(|_| is_due).map(|it| move || it.check_host())?).await)
         };
-        let (metrics, workload, host) = tokio::join!(metrics, self.tasks.take(TIMEOUT, check_tasks), check_host);
-
-        self.keep_memory(executor, now).await;
-        if let Ok(Some(totals)) = metrics {
-            self.requests.record(totals, now);
-        }
+        let (workload, host) = tokio::join!(self.tasks.take(TIMEOUT, check_tasks), check_host);
         let mut findings = host.map(|host| self.confirm(host, now)).unwrap_or_default();
         if let Ok((task_findings, mounts)) = workload {
             findings.extend(task_findings);
             self.mounts = mounts;
         }
-        findings.extend(self.requests.findings(now).chain(self.tunnels.findings()));
+        findings.extend(self.tunnels.findings());
         findings
-    }
-
-    /// Loads what the previous agent knew of the proxy's requests, and later saves it. A hung disk is reported by its own measurement.
-    async fn keep_memory(&mut self, executor: &ExecutorState, now: Instant) {
-        #[expect(clippy::disallowed_methods, reason = "no other clock outlasts a reboot")]
-        let wall_time = SystemTime::now();
-        let (root, proxy) = (executor.runtime.roots().root.clone(), Arc::clone(&executor.proxy));
-        match self.saved_at {
-            Some(time) if now - time < SAVE_INTERVAL => return,
-            Some(_) => {
-                let failures = self.requests.save(now, wall_time);
-                let save = move || {
-                    memory::store(&root, memory::FAILURES, &failures);
-                    proxy.save_pages();
-                };
-                self.saving.take(FILE_TIMEOUT, save).await.ok();
-            }
-            None => match self.loading.take(FILE_TIMEOUT, move || memory::load(&root, memory::FAILURES)).await {
-                Ok(failures) => self.requests.restore(failures, now, wall_time),
-                Err(_) => return,
-            },
-        }
-        self.saved_at = Some(now);
     }
 
     /// Keeps the findings of the kinds that the last check had too, because a check may catch a change half way.

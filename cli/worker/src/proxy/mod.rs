@@ -4,7 +4,6 @@
 
 mod configuration;
 mod external;
-pub(crate) mod memory;
 mod metrics;
 mod process;
 mod reconcile;

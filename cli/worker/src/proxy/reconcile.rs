@@ -14,7 +14,6 @@ use skep_proxy::process::{Client, Ports, error_log_path, listen};
 use skep_runtime::Runtime;
 
 use super::configuration::Configuration;
-use super::memory;
 use super::process::{self, FileId, OWN_BINARY, Process, file_id};
 
 /// A process that does not answer within this time is killed.
@@ -198,7 +197,6 @@ impl Processes {
         let mut process = Process::spawn(roots, &namespace, self.timeout).map_err(start_error)?;
         let start_result = process.client.start(ports, &listeners).and_then(|_| {
             process.configure(entries)?;
-            process.client.restore_pages(&memory::load(&roots.root, memory::PAGES))?;
             process.client.status()
         });
         process.status = start_result.inspect_err(|_| process.id.kill()).map_err(start_error)?;

@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 
 use super::configuration::Configuration;
 use super::external::ExternalServers;
-use super::memory;
 use super::metrics::ProxyMetrics;
 use super::process::list_sockets;
 use super::reconcile::{Processes, RESPONSE_TIMEOUT, printable};
@@ -116,17 +115,9 @@ impl Supervisor {
         lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
     }
 
-    /// The counts of each route's and each task's requests; `None` if the proxy does not say. Blocks.
+    /// The counts of each route's requests; `None` if the proxy does not say. Blocks.
     pub(crate) fn outcomes(&self) -> Option<Vec<skep_proxy::Outcomes>> {
         self.list(Client::outcomes)
-    }
-
-    /// Saves the proxy's known pages for its successor. Blocks.
-    pub(crate) fn save_pages(&self) {
-        let known_pages = lock(&self.state).processes.query(Client::save_pages);
-        if let Some(known_pages) = known_pages {
-            memory::store(&self.roots.root, memory::PAGES, &known_pages);
-        }
     }
 
     /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.

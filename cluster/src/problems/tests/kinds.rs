@@ -50,7 +50,7 @@ const CASES: &[Case] = &[
     ("service-down web", "meets its constraints", |s| s.create(ServiceSpec { mode: Mode::Global, ..placed(replicated(0, "app"), "d") }, 5), REMOVE),
     ("service-down web", "restart policy", |s| s.create(ServiceSpec { mode: Mode::Replicated(1), ..job("bad") }, 9), |s| s.change(image("app"), 20)),
     ("service-down web", "has not created", |s| { s.create(replicated(1, "app"), 0); s.world.pass(200 * SECOND) }, |s| s.run(8)),
-    ("service-degraded web", "1 of 2 tasks running: exit 137", |s| { s.create(replicated(2, "app"), 20); s.crash(false); s.run(2) }, |s| s.run(10)),
+    ("service-degraded web", "1 of 2 tasks running: exit 137", |s| { s.create(replicated(2, "app"), 20); s.crash(false); s.run(2) }, |s| s.run(40)),
     ("service-down web, crash-loop web", "exit", |s| s.create(replicated(1, "bad"), 90), |s| s.change(image("app"), 20)),
     ("service-down web, crash-loop web", "exited with 0", |s| s.create(replicated(1, "done"), 45), REMOVE),
     ("out-of-memory web", "ran out of memory", Swarm::run_out_of_memory, |s| s.world.pass(600 * SECOND)),
@@ -77,9 +77,8 @@ const CASES: &[Case] = &[
     ("proxy b", "port 80", |s| { s.route("off"); s.proxy_error("port 80") }, |s| s.proxy_error("")),
     ("route web.example.com", "refused on port 80", |s| { s.route("off"); s.probe(ProbeOutcome::Refused) }, |s| s.probe(ProbeOutcome::Accepted)),
     ("route web.example.com", "the proxy on b", |s| { s.route("off"); s.health("b").failing_routes = vec![refusal()] }, HEALTHY),
-    ("route web.example.com", "on b, 9 of 9", |s| { s.route("off"); s.find("b", Kind::Route, "web.example.com", "9 of 9") }, HEALTHY),
-    ("route web.example.com", "no replicas", |s| { s.route("off"); s.change(|it| it.mode = replicated(0, "app").mode, 20); s.find("b", Kind::Route, "web.example.com", "9 of 9") }, HEALTHY),
-    ("route web.example.com", "to web.1 fail", |s| { s.route("off"); let id = s.world.up("web")[0].id.clone(); s.find("b", Kind::Route, &id, "9 of 9") }, HEALTHY),
+    ("route web.example.com", "9 of its 9", |s| { s.route("off"); s.fail_requests("b", "web.example.com") }, HEALTHY),
+    ("route web.example.com", "no replicas", |s| { s.route("off"); s.change(|it| it.mode = replicated(0, "app").mode, 20); s.fail_requests("b", "web.example.com") }, HEALTHY),
     ("disk b:/data", "/data is 100% full", |s| s.health("b").disks.push(crate::api::FilesystemUsage { path: "/data".into(), used_bytes: 1, ..Default::default() }), HEALTHY),
     ("route-certificate web.example.com", "ACME is off", |s| s.route("acme"), REMOVE),
     ("route-certificate web.example.com", "expires in", |s| s.internal_route(900, 13), REMOVE),
@@ -135,6 +134,9 @@ fn every_problem_kind_has_cause_and_remedy_and_clears_after_repair() {
         if swarm.listed() != *expected || !problems[0].cause.contains(expected_cause) || problems[0].remedy.is_empty() {
             failures.push(format!("{expected} ({expected_cause}) did not open: {problems:?}"));
         }
+        if problems.iter().any(|it| it.remedy.split(' ').any(|word| ["if", "otherwise"].contains(&word))) {
+            failures.push(format!("{expected} has more than one remedy: {problems:?}"));
+        }
         repair(&mut swarm);
         let after = swarm.evaluate();
         if !after.problems.is_empty() || !after.unchecked.is_empty() || problems.iter().any(|it| after.is_unknown(it)) {
@@ -186,7 +188,7 @@ impl Swarm {
     }
 
     fn run_out_of_memory(&mut self) {
-        self.create(replicated(1, "app"), 20);
+        self.create(replicated(1, "app"), 70);
         self.crash(true);
         self.run(15);
     }
@@ -284,4 +286,18 @@ fn cron_job_whose_runs_overlap_by_design_is_quiet_until_one_takes_twice_as_long(
     run_for(&mut swarm, 380);
     swarm.run(40);
     assert_eq!(swarm.listed(), "job-missed web");
+}
+
+#[test]
+fn scheduled_backup_is_a_problem_only_once_its_retry_has_failed() {
+    let mut swarm = Swarm::new();
+    let mut fail_attempt = || {
+        swarm.operation(SwarmBackup, VolumePhase::Scheduled);
+        let mut run = swarm.world.view.operations().max_by_key(|run| run.due_ns).unwrap().clone();
+        run.set_phase(VolumePhase::Failed);
+        swarm.world.apply(vec![update(run)]);
+        swarm.operation(SwarmBackup, VolumePhase::Scheduled);
+        swarm.listed()
+    };
+    assert_eq!([fail_attempt(), fail_attempt()], ["", "backup-failed swarm"]);
 }

@@ -1,14 +1,14 @@
 //! One fault is one problem, and a derived problem names its origin.
 
 use super::*;
-use crate::node_reports::{FINDINGS_MAX, bounded_findings};
+use crate::node_reports::bounded;
 
 fn merged(swarm: &Swarm) -> Vec<Problem> {
     merge(swarm.evaluate().problems)
 }
 
 #[test]
-fn service_that_keeps_running_out_of_memory_is_one_problem_with_that_remedy_first() {
+fn service_that_keeps_running_out_of_memory_is_one_problem_with_that_remedy() {
     let mut swarm = Swarm::new();
     swarm.create(replicated(1, "app"), 20);
     for _ in 0..3 {
@@ -19,7 +19,7 @@ fn service_that_keeps_running_out_of_memory_is_one_problem_with_that_remedy_firs
     assert_eq!(swarm.listed(), "service-down web, crash-loop web, out-of-memory web");
     let [problem] = &merged(&swarm)[..] else { panic!("{:?}", merged(&swarm)) };
     assert_eq!(problem.kind, "service-down");
-    assert!(problem.cause.contains("ran out of memory") && problem.remedy.starts_with("see `skep node top`"));
+    assert!(problem.cause.contains("ran out of memory") && problem.remedy.contains("--reserve-memory"));
 }
 
 #[test]
@@ -58,15 +58,15 @@ fn failing_routes_of_one_service_are_one_problem() {
     swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
     let routes = ["a", "b"].map(|host| format!("host={host}.test,target=80,tls=off")).into();
     swarm.create(ServiceSpec { routes, ..replicated(1, "app") }, 10);
-    ["a.test", "b.test"].into_iter().for_each(|route| swarm.find("b", Kind::Route, route, "all failed"));
+    ["a.test", "b.test"].into_iter().for_each(|route| swarm.fail_requests("b", route));
     let problems = Vec::from_iter(merged(&swarm).into_iter().map(|it| format!("{}: {}", it.object, it.cause)));
-    assert_eq!(problems, ["a.test: on b, all failed; also route b.test"]);
+    assert_eq!(problems, ["a.test: 9 of its 9 recent requests have failed, and the last one got status 500"]);
 }
 
 #[test]
 fn kill_that_outlasts_an_outage_continues_its_alert() {
     let mut swarm = Swarm::new();
-    swarm.create(replicated(1, "app"), 20);
+    swarm.create(replicated(1, "app"), 70);
     swarm.crash(true);
     swarm.run(2);
     let outage = swarm.first();
@@ -94,51 +94,78 @@ fn route_problem(swarm: &Swarm) -> Problem {
 #[test]
 fn route_that_fails_only_through_a_dead_tunnel_names_that_origin() {
     let (mut swarm, home, other) = with_route();
-    swarm.find(other, Kind::Route, "a.test", "all failed");
+    swarm.fail_requests(other, "a.test");
     assert_eq!(route_problem(&swarm).caused_by_node, "");
     swarm.health(&home).dead_tunnels = ["a", "b", "c"].into_iter().filter(|id| *id != home).map(String::from).collect();
     let problem = route_problem(&swarm);
     assert!(problem.caused_by_node == home && problem.remedy.starts_with("repair the tunnels"), "{problem:?}");
-    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    swarm.fail_requests(&home, "a.test");
     assert_eq!(route_problem(&swarm).caused_by_node, "", "the task's own node needs no tunnel");
 }
 
 #[test]
 fn failing_route_advises_a_rollback_only_if_the_last_change_was_none() {
     let (mut swarm, home, _) = with_route();
-    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    swarm.fail_requests(&home, "a.test");
     assert!(!route_problem(&swarm).remedy.contains("rollback"));
     swarm.change(|spec| spec.task.container.image = "new".into(), 30);
+    swarm.fail_requests(&home, "a.test");
     assert!(route_problem(&swarm).remedy.contains("skep service rollback web"));
     swarm.world.roll_back_service("web").unwrap();
     swarm.run(30);
+    swarm.fail_requests(&home, "a.test");
     assert!(!route_problem(&swarm).remedy.contains("rollback"));
 }
 
 #[test]
-fn update_does_not_end_failures_that_no_request_has_followed() {
+fn failing_route_ends_with_a_change_of_its_service_or_with_its_failures() {
     let (mut swarm, home, _) = with_route();
-    swarm.find(&home, Kind::Route, "a.test", "all failed");
-    swarm.report(&home).findings.as_mut().unwrap().findings[0].age_ns = 600 * SECOND;
+    swarm.world.pass(600 * SECOND);
+    swarm.fail_requests(&home, "a.test");
+    for (seconds, expected) in [(91, ""), (10, "route a.test")] {
+        swarm.health(&home).recent_requests[0].last_failure_ns = swarm.world.now_ns() - seconds * SECOND;
+        assert_eq!(swarm.listed(), expected);
+    }
     swarm.change(|spec| spec.task.container.image = "new".into(), 30);
-    assert!(
-        route_problem(&swarm).remedy.starts_with(&format!("if it is repaired, send a few requests through {home}"))
-    );
-    swarm.change(|spec| spec.mode = replicated(0, "app").mode, 20);
-    assert_eq!(swarm.listed(), "", "a service that was stopped on purpose");
+    assert_eq!(swarm.listed(), "");
 }
 
 #[test]
-fn failure_that_a_full_report_leaves_out_has_not_ended_and_hides_no_other_kind() {
+fn share_of_failed_requests_is_that_of_the_whole_swarm() {
+    let (mut swarm, home, other) = with_route();
+    swarm.fail_requests(&home, "a.test");
+    for (served, expected) in [(36, "route a.test"), (37, "")] {
+        swarm.health(other).recent_requests =
+            vec![RouteRequests { route: "a.test".into(), served, ..Default::default() }];
+        assert_eq!(swarm.listed(), expected);
+    }
+}
+
+#[test]
+fn failure_that_a_full_report_leaves_out_has_not_ended() {
     let (mut swarm, home, _) = with_route();
-    swarm.find(&home, Kind::Route, "a.test", "all failed");
+    swarm.fail_requests(&home, "a.test");
     let problem = route_problem(&swarm);
     swarm.report_health();
-    (0..FINDINGS_MAX).for_each(|number| swarm.find(&home, Kind::Route, &format!("{number}.test"), "all failed"));
-    swarm.find(&home, Kind::NodeNetwork, "", "ufw closes 4789/udp");
-    let report = swarm.report(&home);
-    report.findings = report.findings.take().map(bounded_findings);
-    let evaluation = swarm.evaluate();
-    assert_eq!(swarm.listed(), format!("node-network {home}"));
-    assert!(evaluation.is_unknown(&problem) && evaluation.unchecked.concat().contains("than a report can list"));
+    (0..1000).for_each(|number| swarm.fail_requests(&home, &format!("{number}.test")));
+    *swarm.health(&home) = bounded(swarm.health(&home).clone());
+    assert!(swarm.listed().is_empty() && swarm.evaluate().is_unknown(&problem));
+}
+
+#[test]
+fn service_that_crashes_every_twenty_seconds_stays_listed_from_its_first_crash() {
+    let mut swarm = Swarm::new();
+    swarm.create(replicated(1, "app"), 22);
+    for _ in 0..5 {
+        swarm.crash(false);
+        while swarm
+            .world
+            .up("web")
+            .first()
+            .is_none_or(|it| swarm.world.now_ns() - it.status.running_at_ns < 20 * SECOND)
+        {
+            swarm.run(1);
+            assert_eq!(merged(&swarm).len(), 1);
+        }
+    }
 }

@@ -2,13 +2,14 @@
 
 mod kinds;
 mod merging;
+mod remedies;
 mod services;
 
 use std::sync::Arc;
 
 use super::managers::ManagerReport;
 use super::*;
-use crate::api::{FilesystemUsage, NodeHealth, Problem, ProblemSettings};
+use crate::api::{FilesystemUsage, NodeHealth, Problem, ProblemSettings, RouteRequests};
 use crate::api::{NodeFinding, NodeFindings};
 use crate::model::{
     Cluster, ContainerStatus, Mode, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule, ServiceSpec,
@@ -64,6 +65,12 @@ impl Swarm {
         let (kind, subject, cause) = (kind.name().into(), subject.into(), cause.into());
         let finding = NodeFinding { kind, subject, cause, remedy: "repair it".into(), age_ns: 0 };
         self.report(node).findings.as_mut().unwrap().findings.push(finding);
+    }
+
+    fn fail_requests(&mut self, node: &str, route: &str) {
+        let last_failure_ns = self.world.now_ns();
+        let requests = RouteRequests { route: route.into(), served: 0, failed: 9, last_status: 500, last_failure_ns };
+        self.health(node).recent_requests.push(requests);
     }
 
     /// Adds a finding about the first task of "web".

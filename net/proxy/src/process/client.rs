@@ -11,7 +11,7 @@ use serde::Serialize;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::protocol::{Connection, Frame, Kind, Ports, Status, WAIT_SLICE};
-use crate::{Metrics, RouteFailure, SavedPages, Update};
+use crate::{Metrics, RouteFailure, Update};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -86,16 +86,6 @@ impl Client {
         self.fetch(Kind::OUTCOMES)
     }
 
-    /// Fetches what the proxy knows of its routes' pages.
-    pub fn save_pages(&mut self) -> io::Result<SavedPages> {
-        self.fetch(Kind::SAVE_PAGES)
-    }
-
-    /// Gives a configured proxy the pages of an earlier one.
-    pub fn restore_pages(&mut self, pages: &SavedPages) -> io::Result<()> {
-        self.call(Kind::RESTORE_PAGES, pages, &[], 1).map(drop)
-    }
-
     fn fetch<T: serde::de::DeserializeOwned>(&mut self, kind: Kind) -> io::Result<T> {
         let response = self.call(kind, &(), &[], 1)?;
         serde_json::from_slice(&response.body).map_err(|error| io::Error::new(ErrorKind::Unsupported, error))
@@ -110,8 +100,7 @@ impl Client {
     ) -> io::Result<Frame> {
         self.connection.time_left = self.timeout.saturating_mul(timeout_multiplier);
         self.connection.send(frame_kind, body, descriptors)?;
-        let lists_routes =
-            matches!(frame_kind, Kind::METRICS | Kind::ROUTE_FAILURES | Kind::OUTCOMES | Kind::SAVE_PAGES);
+        let lists_routes = matches!(frame_kind, Kind::METRICS | Kind::ROUTE_FAILURES | Kind::OUTCOMES);
         let max_bytes = if lists_routes { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };
         let response = self.connection.receive(max_bytes)?;
         match response.kind {

@@ -95,11 +95,6 @@ impl Control {
                 connection.send(Kind::OK, &failures, &[])
             }
             Kind::OUTCOMES => connection.send(Kind::OK, &self.proxy.outcomes(), &[]),
-            Kind::SAVE_PAGES => connection.send(Kind::OK, &self.proxy.save_pages(), &[]),
-            Kind::RESTORE_PAGES => {
-                self.proxy.restore_pages(&serde_json::from_slice(&request.body).unwrap_or_default());
-                connection.send(Kind::OK, &(), &[])
-            }
             Kind(unknown_kind) => connection.send(Kind::ERROR, &format!("unknown control request {unknown_kind}"), &[]),
         }
     }

@@ -25,7 +25,7 @@ pub(super) const MAX_REQUEST_BYTES: usize = 1 << 30;
 /// request's total timeout. An agent that was suspended during a call therefore does not mistake the proxy for hung.
 pub(super) const WAIT_SLICE: Duration = Duration::from_millis(250);
 
-/// The type of a frame. Numbers are never reused.
+/// The type of a frame. Numbers are never reused; the next free one is 12.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Kind(pub(super) u8);
 
@@ -40,8 +40,6 @@ impl Kind {
     pub(super) const METRICS: Self = Self(7);
     pub(super) const ROUTE_FAILURES: Self = Self(8);
     pub(super) const OUTCOMES: Self = Self(9);
-    pub(super) const SAVE_PAGES: Self = Self(10);
-    pub(super) const RESTORE_PAGES: Self = Self(11);
 }
 
 /// The host's ports on which a proxy process listens.

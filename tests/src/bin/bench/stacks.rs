@@ -6,8 +6,9 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use skep_tests::api::{client, script};
+use skep_tests::dashboard::Feed;
 use skep_tests::program::{self, Followed};
 use skep_tests::{Lab, Node, swarm, wait_until};
 
@@ -119,10 +120,7 @@ fn measure_dashboard(node: &Node, rounds: usize) -> Result<()> {
     };
     let baseline = share();
     // Send a page's requests without a browser, which would compete for the CPUs.
-    let mut page = node.namespace.command();
-    let limit = (WATCHED + Duration::from_secs(5)).as_secs().to_string();
-    page.args(["curl", "-sN", "--max-time", &limit, &address.replace("/?", "/feed?")]);
-    let page = program::start(&mut page)?;
+    let mut page = Feed::open(node, &address)?;
     let mut polls = node.namespace.command();
     polls.args(["curl", "-sf", "--rate", "30/m"]);
     polls.args((0..WATCHED.as_secs() / 2 + 2).map(|_| address.replace("/?", "/status?")));
@@ -131,8 +129,7 @@ fn measure_dashboard(node: &Node, rounds: usize) -> Result<()> {
     thread::sleep(Duration::from_secs(2));
     let watched = share() - baseline;
     polls.finish(LIMIT)?.success()?;
-    let feed = page.finish(LIMIT)?.stdout;
-    ensure!(feed.contains("service0"), "the dashboard does not show the stack");
+    page.until("service0")?;
     println!("a page that is open: {watched:.1} % of a processor; target: at most 1");
 
     let mut browser = node.namespace.command();

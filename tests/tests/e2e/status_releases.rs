@@ -1,0 +1,104 @@
+//! A release that breaks a page fails, and the remedy for one that fails later returns to a good release.
+
+use std::time::Duration;
+
+use serde_json::json;
+use skep_tests::receiver::Receiver;
+use skep_tests::{Finished, Lab, Node, swarm, wait_until};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+fn run(node: &Node, line: &str) -> String {
+    node.skep(&Vec::from_iter(line.split_whitespace())).ok()
+}
+
+fn start(lab: &Lab) -> &Node {
+    let node = lab.node(1);
+    swarm::init(node);
+    run(node, "alert set disk --threshold 100");
+    run(node, "swarm update --proxy on");
+    node
+}
+
+/// Deploys a site that answers with one status for `/`, and with another for all other paths.
+fn deploy(lab: &Lab, stack: &str, home_status: u16, other_status: u16) -> Finished {
+    let respond = format!(
+        "read -r _ path _; while read -r line && [ $${{#line}} -gt 1 ]; do :; done; status={other_status}; \
+         [ x$$path = x/ ] && status={home_status}; echo served $$status >/proc/1/fd/1; printf \"HTTP/1.0 $$status X\\r\\n\\r\\n\""
+    );
+    let web = json!({
+        "image": "busybox",
+        "init": true,
+        "command": ["nc", "-ll", "-p", "80", "-e", "sh", "-c", respond],
+        "deploy": { "update_config": { "monitor": "1s" } },
+        "x-skep": { "routes": [format!("{stack}.test:80,tls=off")] },
+    });
+    let file = lab.directory().join("stack.yaml");
+    std::fs::write(&file, json!({ "services": { "web": web } }).to_string()).unwrap();
+    lab.node(1).skep(&["stack", "deploy", "-c", file.to_str().unwrap(), stack])
+}
+
+fn request(node: &Node, path: &str) -> String {
+    let url = format!("http://{}{path}", node.address);
+    node.namespace.tool(&["curl", "-s", "-w", "%{http_code}", "-H", "Host: shop.test", &url]).unwrap_or_default()
+}
+
+#[test]
+fn release_fails_and_is_undone_if_a_page_that_worked_no_longer_does() {
+    let lab = Lab::new(1).unwrap();
+    let node = start(&lab);
+    deploy(&lab, "shop", 200, 200).ok();
+    deploy(&lab, "shop", 404, 404)
+        .fails_saying(1, &["the page shop.test/ worked before this release, and now answers with status 404"]);
+    assert_eq!(request(node, "/"), "200");
+}
+
+#[test]
+fn release_may_add_a_login_and_need_not_repair_a_page_that_did_not_work() {
+    let lab = Lab::new(1).unwrap();
+    start(&lab);
+    for status in [200, 401, 500] {
+        deploy(&lab, "shop", status, 200).ok();
+    }
+}
+
+#[test]
+fn remedy_for_failing_requests_returns_to_the_good_release_and_ends_the_problem() {
+    let lab = Lab::new(1).unwrap();
+    let node = start(&lab);
+    deploy(&lab, "shop", 200, 200).ok();
+    deploy(&lab, "shop", 200, 500).ok();
+    let listed = wait_until(LIMIT, "the route", || {
+        let (response, listed) = (request(node, "/cart"), node.skep(&["status"]).stdout);
+        if listed.contains("got status 500") { Ok(listed) } else { Err(response + &listed) }
+    });
+    assert!(listed.contains("Log of shop.test:\n  served"), "{listed}");
+    run(node, listed.split("run `skep ").nth(1).and_then(|rest| rest.split('`').next()).unwrap());
+    assert_eq!(request(node, "/cart"), "200");
+    // Far sooner than the failures stop being recent.
+    wait_until(Duration::from_secs(20), "no problems", || {
+        node.skep(&["status"]).success().map_err(|it| it.to_string())
+    });
+}
+
+#[test]
+fn target_gets_one_message_for_each_release_and_nothing_of_another_stack() {
+    let lab = Lab::new(1).unwrap();
+    let (node, receiver) = (start(&lab), Receiver::start(&lab).unwrap());
+    run(node, "alert settings --group-interval 1s");
+    deploy(&lab, "shop", 200, 200).ok();
+    receiver.create_target(node, "team", &["--releases", "--stack", "shop"]).unwrap();
+    receiver.create_target(node, "ops", &[]).unwrap();
+    deploy(&lab, "blog", 200, 200).ok();
+    run(node, "service create -d --name job --mode replicated-job --restart-condition none busybox false");
+    receiver.wait_for_alert("/ops", "opened job-failed job");
+    deploy(&lab, "shop", 200, 201).ok();
+    run(node, "stack rollback shop");
+    let titles = wait_until(LIMIT, "both releases", || {
+        let titles = Vec::from_iter(receiver.requests("/team").iter().map(|it| it.json()["title"].to_string()));
+        if titles.len() >= 2 { Ok(titles) } else { Err(format!("{titles:?}")) }
+    });
+    assert!(titles[0].contains("release 2 of shop succeeded") && titles[1].contains("release 3 of"), "{titles:?}");
+    assert_eq!(receiver.requests("/team")[1].json()["release"]["rollback_to"], 1);
+    assert_eq!((titles.len(), receiver.requests("/ops").len()), (2, 1));
+}
