@@ -101,7 +101,8 @@ interface Problem {
   cause: string;
   remedy: string;
   log: string[] | null;
-  causedByNode: string;
+  /** If the remedy is a rollback: the stack's release, or 0 for a service's previous spec. */
+  rollbackTo: number | null;
   since: number;
   stack: string;
   nodeId: string;
@@ -157,8 +158,8 @@ type FieldChange = { field: string; before: FieldValue; after: FieldValue };
 type DiffStep = { kind: string; name: string; action: string; changes: FieldChange[]; tasks: string[]; refused: string | null };
 
 /** The request of `/plan` and `/apply`, and their response. */
-type Change = { id: string; action: string; replicas?: number; target?: number };
-type Plan = { lines: string[]; steps?: DiffStep[]; warnings?: string[]; target?: number };
+type Change = { id: string; action: string; replicas?: number; to?: number; digest?: string };
+type Plan = { lines: string[]; steps?: DiffStep[]; warnings?: string[]; failure?: string; digest?: string };
 
 interface Release {
   id: string;

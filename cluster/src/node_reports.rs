@@ -16,7 +16,7 @@ use crate::problems::Kind;
 const TEXT_MAX: usize = 512;
 /// The maximum number of disks, features or loops in a node's health report.
 const ENTRIES_MAX: usize = 16;
-/// The maximum number of failing tunnels or failing routes in a node's health report.
+/// The maximum number of failing tunnels in a node's health report.
 const FAILURES_MAX: usize = 64;
 pub(crate) const FINDINGS_MAX: usize = 256;
 /// The maximum number of routes whose recent requests a node reports.
@@ -122,13 +122,11 @@ pub(crate) fn bounded(mut health: NodeHealth) -> NodeHealth {
     }
     cut(&mut health.disks, ENTRIES_MAX);
     health.tunnels_incomplete |= cut(&mut health.dead_tunnels, FAILURES_MAX);
-    health.routes_incomplete |= cut(&mut health.failing_routes, FAILURES_MAX);
     health.recent_requests.sort_by_key(|requests| Reverse((requests.failed, requests.served)));
     health.routes_incomplete |= health.recent_requests.get(ROUTES_MAX).is_some_and(|requests| requests.failed > 0);
     cut(&mut health.recent_requests, ROUTES_MAX);
-    health.recent_requests.iter_mut().for_each(|requests| requests.route = bounded_text(&requests.route));
     let disk_texts = health.disks.iter_mut().flat_map(|disk| [&mut disk.path, &mut disk.error]);
-    let routes = health.failing_routes.iter_mut().flat_map(|it| [&mut it.route, &mut it.service_id, &mut it.error]);
+    let routes = health.recent_requests.iter_mut().map(|requests| &mut requests.route);
     let errors = [&mut health.network_error, &mut health.certificate_error];
     for text in disk_texts.chain(routes).chain(errors).chain(&mut health.dead_tunnels) {
         *text = bounded_text(text);
@@ -144,7 +142,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::api::{FilesystemUsage, RouteFailure};
+    use crate::api::{FilesystemUsage, RouteRequests};
 
     #[test]
     fn node_health_report_lists_and_strings_are_bounded() {
@@ -155,10 +153,7 @@ mod tests {
             time_ns: i64::MIN,
             network_error: text(),
             dead_tunnels: vec![text(); 200],
-            failing_routes: vec![
-                RouteFailure { route: text(), service_id: text(), duration_ns: 1, error: text() };
-                200
-            ],
+            recent_requests: vec![RouteRequests { route: text(), failed: 1, ..RouteRequests::default() }; 300],
             certificate_error: text(),
             failed_features: map(),
             stalled_loops: map(),
@@ -167,7 +162,7 @@ mod tests {
         let reports = NodeReports::default();
         reports.record(&"n".into(), Some(health), None, 1);
         let stored = reports.snapshot()["n"].health.clone().unwrap();
-        assert!(stored.encoded_len() < 192 << 10, "{}", stored.encoded_len());
+        assert!(stored.encoded_len() < 256 << 10, "{}", stored.encoded_len());
         assert!(stored.tunnels_incomplete && stored.routes_incomplete);
         assert!(!format!("{stored:?}").contains('\\'), "a control character is left");
     }

@@ -66,7 +66,7 @@ async function repair() {
   await seen("Following", "FATAL: no database");
   await page.goBack();
   await press("Roll back", "button");
-  await agree("The stack returns to release 2.", "has started, as release 4");
+  await agree("The stack returns to release 2.", "has succeeded, as release 4");
   await seen("No problems.");
 
   await page.keyboard.press("6");
@@ -244,7 +244,7 @@ async function changes() {
   await press("Scale", "button");
   await page.keyboard.type("2");
   await page.locator("#ask td::-p-text(2)").wait();
-  await agree("Mode.Replicated.Replicas", "has started");
+  await agree("Mode.Replicated.Replicas", "has converged");
   await seen("2/2");
   await seen("web.2");
 
@@ -281,10 +281,10 @@ async function changes() {
   // The program of `web` has to be killed, which takes its time: an update is taken back while it is under way.
   await page.locator("a.up").click();
   await press("Replace tasks", "button");
-  await agree("Stops and replaces", "has started");
+  await agree("Stops and replaces", "Working");
   await seen("1/2");
   await press("Roll back", "button");
-  await agree("last change is undone", "has started");
+  await agree("last change is undone", "Working");
   await seen("2 tasks rolled back");
 }
 

@@ -32,10 +32,12 @@ async function post(address, change) {
 }
 
 /** A plan or a result. @param {Plan} plan */
-function renderPlan({ lines, steps, warnings }) {
+function renderPlan({ lines, steps, warnings, failure }) {
   const list = notices();
   list.update(warnings ?? []);
-  return [...lines.map((line) => prose(h("p"), line)), list.element, ...(steps ? renderSteps(steps) : [])];
+  const texts = lines.map((line) => prose(h("p"), line));
+  if (failure) texts.push(prose(h("p", { class: "wrong" }), failure));
+  return [...texts, list.element, ...renderSteps(steps ?? [])];
 }
 
 /**
@@ -52,7 +54,7 @@ export function propose(verb, name, change, replicas) {
   const form = h(
     "form",
     {},
-    h("h2", { id: "ask-title" }, `${verb} ${name}`),
+    h("h2", { id: "ask-title" }, `${verb}: ${name}`),
     replicas && h("p", {}, h("label", {}, "Replicas ", replicas)),
     output,
     h("div", { class: "row end" }, cancel, confirm),
@@ -74,9 +76,13 @@ export function propose(verb, name, change, replicas) {
   };
   const showPlan = async () => {
     change = { ...change, replicas: replicas && Number(replicas.value) };
+    if (replicas && !replicas.checkValidity()) {
+      confirm.disabled = true;
+      return output.replaceChildren(h("p", { class: "wrong" }, replicas.validationMessage));
+    }
     const plan = await send("/plan", "Planning…");
     if (!plan) return;
-    change.target = plan.target;
+    change.digest = plan.digest;
     confirm.disabled = Boolean(plan.steps?.some((step) => step.refused));
   };
   replicas?.addEventListener("input", showPlan);
@@ -101,12 +107,13 @@ export function scale({ id, name, replicas }) {
   propose("Scale", name, { id, action: "scale" }, field);
 }
 
-/** A stack's services return together, to a release. @type {Action<{stack: string, service?: Service}>} */
-export const ROLL_BACK = [
-  "Roll back",
-  ({ stack, service }) => Boolean(stack || (service?.hasPrevious && !service.update.startsWith("rollback"))),
-  ({ stack, service }) => {
-    if (stack) propose("Roll back", `stack ${stack}`, { id: stack, action: "roll_back_stack" });
-    else if (service) propose("Roll back", service.name, { id: service.id, action: "roll_back" });
-  },
-];
+/**
+ * A stack's services return together, to a release. Without `to`, the engine chooses that.
+ * @param {string} stack
+ * @param {Service} [service]
+ * @param {number} [to]
+ */
+export function rollBack(stack, service, to) {
+  if (stack) propose("Roll back", `stack ${stack}`, { id: stack, action: "roll_back_stack", to });
+  else if (service) propose("Roll back", service.name, { id: service.id, action: "roll_back" });
+}

@@ -153,6 +153,9 @@ export const nodeName = (id) => swarm.nodes.get(id)?.name || id.slice(0, 12);
 /** `web.3`, or `web.node2` for a global service. @param {Task} task */
 export const taskName = (task) => `${serviceName(task.service)}.${task.slot || nodeName(task.node)}`;
 
+/** @param {Service} service */
+export const isJob = ({ mode }) => mode === "cron" || mode.endsWith("job");
+
 /** @param {SwarmNode} node */
 export const roleOf = (node) => (node.leads ? "leader" : node.role);
 

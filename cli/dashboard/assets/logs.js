@@ -3,6 +3,7 @@ import { parameter, setParameters } from "./address.js";
 import { h, show, text } from "./dom.js";
 import { isAlive, readLog, swarm, taskName } from "./feed.js";
 import { heading, notices } from "./parts.js";
+import { status } from "./status.js";
 import { dayAndClock, many } from "./words.js";
 
 const LINES_MAX = 5000;
@@ -12,7 +13,7 @@ const RETRY = 5000;
 const CONTROLS = /\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|[\x00-\x08\x0b-\x1f\x7f]/g;
 
 /** @param {string} line */
-export const printable = (line) => line.replace(CONTROLS, "");
+export const printable = (line) => line.replaceAll("\r", "\n").replace(CONTROLS, "");
 
 /** @param {LogLine} line @param {boolean} showsTask */
 function logRow({ task, name, time, isError, log }, showsTask) {
@@ -155,8 +156,10 @@ export function logs(kind, name) {
     stop = start();
   });
   const footer = h("div", { class: "row" }, h("label", { class: "choice" }, wrap, " Wrap lines"), state);
+  // The page's banner says why.
+  const update = () => show(state, !swarm.error && !status.error);
   const parts = [form, footer, warnings.element, output.element, output.jump];
-  return { element: h("section", { class: "log", "aria-label": "Logs" }, parts), close: () => stop() };
+  return { element: h("section", { class: "log", "aria-label": "Logs" }, parts), update, close: () => stop() };
 }
 
 /**

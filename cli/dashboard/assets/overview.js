@@ -4,6 +4,7 @@ import { eventList } from "./events.js";
 import {
   RECENT_LOADS_MAX,
   isAlive,
+  isJob,
   loadOf,
   nodeName,
   roleOf,
@@ -60,7 +61,8 @@ export function overview() {
 
   const updateCounts = () => {
     const services = [...swarm.services.values()];
-    const counts = services.map(countsOf);
+    // A job that has completed lacks no task.
+    const counts = services.filter((service) => !isJob(service)).map(countsOf);
     const sum = (/** @type {"running" | "desired"} */ key) => counts.reduce((sum, count) => sum + count[key], 0);
     const affected = status.report?.problems.map(({ serviceId }) => serviceId).filter(Boolean);
     const ready = [...swarm.nodes.values()].filter((node) => node.state === "ready");

@@ -1,5 +1,5 @@
 // Lists of the leader's problems.
-import { ROLL_BACK, buttons } from "./actions.js";
+import { buttons, rollBack } from "./actions.js";
 import { attribute, h, keyed, prose, show, text } from "./dom.js";
 import { swarm } from "./feed.js";
 import { printable } from "./logs.js";
@@ -28,6 +28,13 @@ function addressOf({ objectType, serviceId, nodeId, stack }) {
   return nodeId ? `#/nodes/${nodeId}` : undefined;
 }
 
+/** @type {import("./actions.js").Action<Problem>} */
+const ROLL_BACK = [
+  "Roll back",
+  ({ rollbackTo }) => rollbackTo !== null,
+  ({ stack, serviceId, rollbackTo: to }) => rollBack(to ? stack : "", swarm.services.get(serviceId), to ?? undefined),
+];
+
 /** @returns {Widget<Problem>} */
 function problemRow() {
   const [kind, name, since] = [badge(), h("a"), h("span", { class: "dim" })];
@@ -49,12 +56,11 @@ function problemRow() {
       prose(remedy, problem.remedy);
       text(log, problem.log?.map(printable).join("\n"));
       show(log, Boolean(problem.log?.length));
-      const { serviceId, stack, objectType, causedByNode } = problem;
+      const { serviceId, stack } = problem;
       const owner = serviceId ? `#/services/${serviceId}` : stack && stackAddress(stack);
       attribute(logs, "href", `${owner}/logs`);
       show(logs, Boolean(owner));
-      const isOfVersion = !causedByNode && ["service", "stack", "route"].includes(objectType);
-      actions.update(isOfVersion ? { stack, service: swarm.services.get(serviceId) } : { stack: "" });
+      actions.update(problem);
     },
   };
 }

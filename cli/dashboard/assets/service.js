@@ -1,8 +1,8 @@
 // A service's page.
-import { ROLL_BACK, buttons, propose, scale } from "./actions.js";
+import { buttons, propose, rollBack, scale } from "./actions.js";
 import { usageCharts } from "./charts.js";
 import { h, prose, show } from "./dom.js";
-import { isAlive, isRunning, nodeName, swarm } from "./feed.js";
+import { isAlive, isJob, isRunning, nodeName, swarm } from "./feed.js";
 import { portsOf } from "./lists.js";
 import { logs, removed } from "./logs.js";
 import { bar, facts, heading, stackAddress, tabs } from "./parts.js";
@@ -15,24 +15,22 @@ import { taskTable } from "./task.js";
 import { serviceVolumes } from "./volumes.js";
 import { many, memory, processors } from "./words.js";
 
-/** @param {Service} service */
-const isJob = ({ mode }) => mode === "cron" || mode.endsWith("job");
 
 /** @type {(verb: string, action: string) => (service: Service) => void} */
 const proposal = (verb, action) => (service) => propose(verb, service.name, { id: service.id, action });
 
-const [, mayRollBack, rollBack] = ROLL_BACK;
 
 /** @type {import("./actions.js").Action<Service>[]} */
 const ACTIONS = [
   ["Scale", (service) => service.replicas != null && !service.autoscaled, scale],
-  ["Replace tasks", (service) => !isJob(service), proposal("Replace the tasks of", "restart")],
-  ["Run again", isJob, proposal("Run", "restart")],
+  ["Replace tasks", (service) => !isJob(service), proposal("Replace tasks", "restart")],
+  ["Run now", isJob, proposal("Run now", "restart")],
   ["Promote", (service) => service.update === "canary", proposal("Promote", "promote")],
+  ["Roll back the stack", ({ stack }) => Boolean(stack), ({ stack }) => rollBack(stack)],
   [
     "Roll back",
-    (service) => mayRollBack({ stack: service.stack, service }),
-    (service) => rollBack({ stack: service.stack, service }),
+    ({ stack, hasPrevious, update }) => !stack && hasPrevious && !update.startsWith("rollback"),
+    (service) => rollBack("", service),
   ],
 ];
 

@@ -25,6 +25,7 @@ const ACTIONS = { create: "added", update: "changed", replace: "changed, with ne
 /** @param {string} field @param {FieldValue} value */
 function formatValue(field, value) {
   if (value === null) return "–";
+  if (field.endsWith(".Image")) return String(value).replace(/(@sha256:\w{12})\w+/, "$1");
   if (Array.isArray(value))
     return value.map((word) => (/^[^\s"]+$/.test(word) ? word : JSON.stringify(word))).join(" ");
   if (typeof value === "number" && value > 0) {

@@ -1,5 +1,5 @@
 // A stack's page.
-import { ROLL_BACK, buttons } from "./actions.js";
+import { buttons, rollBack } from "./actions.js";
 import { h, keyed, show } from "./dom.js";
 import { servicesByStack } from "./feed.js";
 import { poll } from "./http.js";
@@ -36,8 +36,8 @@ export function stack(name, tab) {
   const [path, up] = [`/stacks/${encodeURIComponent(name)}`, "#/stacks"];
   const services = () => servicesByStack().get(name) ?? [];
   if (!services().length && !stackProblems(name).length) return removed("stack", name, ["Stacks", up]);
-  const actions = buttons([ROLL_BACK]);
-  actions.update({ stack: name });
+  const actions = buttons([["Roll back", () => true, () => rollBack(name)]]);
+  actions.update(undefined);
   const [head, problems] = [heading(["Stacks", up], name, actions.element), problemList(() => stackProblems(name))];
   const panel = tabs(stackAddress(name), tab, {
     Services() {

@@ -77,6 +77,7 @@ function change(attributes, name) {
 /** A change of image. Within one repository, the new one is shown by its tag. */
 function images(before = "", now = "") {
   const [old, next] = [before.split("@")[0], now.split("@")[0]];
+  if (old && old === next) return `${old} has new content`;
   const tag = old.lastIndexOf(":");
   const isSame = tag > old.lastIndexOf("/") && next.startsWith(old.slice(0, tag + 1));
   return change(
@@ -128,7 +129,7 @@ export function describeEvent(input, nameOfNode) {
     ...["replicas", "availability", "role", "state"].map(
       (part) => change(attributes, part) && `${part} ${change(attributes, part)}`,
     ),
-    attributes["updatestate.new"] && `update ${attributes["updatestate.new"].replaceAll("_", " ")}`,
+    attributes["updatestate.new"] && `update ${attributes["updatestate.new"].replace("updating", "started").replaceAll("_", " ")}`,
   ].filter(Boolean);
   const isBad = attributes["state.new"] === "down" || attributes["updatestate.new"]?.endsWith("paused");
   return [isBad ? "bad" : "busy", name, changes.length ? changes.join(", ") : "updated"];

@@ -8,8 +8,11 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skep_engine::error::chain_of;
 use skep_engine::nodes::NodeChange;
 use skep_engine::services::Step;
 use skep_engine::services::edit::Edit;
@@ -23,11 +26,11 @@ use tokio::runtime::Handle;
 use crate::failure::Result;
 use crate::fields::Visibility;
 use crate::specs::encode_steps;
-use crate::{AppState, LoadPullOptions, shell};
+use crate::{AppState, LoadPullOptions, outcome, shell};
 
 const READ_ONLY_MESSAGE: &str = "this dashboard is read-only: start it with --allow-changes to change the swarm";
-/// How long the result of a drain may take. The drain itself goes on after that.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a page waits for a result. The change itself goes on after that.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn routes(may_change: bool) -> Router<AppState> {
     Router::new()
@@ -50,8 +53,8 @@ struct Change {
     id: String,
     #[serde(flatten)]
     action: Action,
-    /// From a rollback's plan: the service's version, or the stack's release. So the rollback is the one that the user has seen.
-    target: Option<u64>,
+    /// The digest of the plan that the user has agreed to.
+    digest: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -61,7 +64,7 @@ enum Action {
     Restart,
     Promote,
     RollBack,
-    RollBackStack,
+    RollBackStack { to: Option<u64> },
     Drain,
     Pause,
     Activate,
@@ -80,8 +83,11 @@ async fn run(
     Ok(Json(result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the change did not complete")))?))
 }
 
-fn encode_plan(plan: &Plan, summary: &str, target: Option<u64>) -> Value {
-    json!({ "lines": [summary], "steps": encode_steps(plan, Visibility::Hidden), "warnings": plan.warnings, "target": target })
+/// The digest covers the values that the page does not get.
+fn encode_plan(lines: &[String], plan: &Plan) -> Value {
+    let content = json!([lines, plan.steps.iter().map(|step| (&step.name, &step.changes)).collect::<Vec<_>>()]);
+    let digest = URL_SAFE_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, content.to_string().as_bytes()));
+    json!({ "lines": lines, "steps": encode_steps(plan, Visibility::Hidden), "warnings": plan.warnings, "digest": digest })
 }
 
 impl Change {
@@ -92,81 +98,91 @@ impl Change {
         }
     }
 
-    async fn plan_stack_rollback(&self, swarm: &Swarm, pull: LoadPullOptions) -> skep_engine::Result<Plan> {
-        swarm
-            .plan_stack_rollback(&self.id, RollBackStack { to: self.target, ..RollBackStack::default() }, &pull()?)
-            .await
+    async fn plan(self, swarm: Swarm, pull: LoadPullOptions) -> skep_engine::Result<Value> {
+        self.describe(&swarm, pull).await.map(|(lines, plan)| encode_plan(&lines, &plan))
     }
 
-    async fn plan(self, swarm: Swarm, pull: LoadPullOptions) -> skep_engine::Result<Value> {
+    /// What the change would do now: in words, and as the steps of a service or a stack.
+    async fn describe(&self, swarm: &Swarm, pull: LoadPullOptions) -> skep_engine::Result<(Vec<String>, Plan)> {
         let id = &self.id;
-        Ok(match self.action {
+        let (line, plan) = match self.action {
             Action::Scale { .. } | Action::Restart => {
-                let summary = match swarm.service(id).await?.spec.mode.is_job() {
-                    true => "The job runs again, and a run that has not ended is stopped.",
-                    false => "The service changes as follows.",
+                let line = match (swarm.service(id).await?.spec.mode.is_job(), &self.action) {
+                    (true, _) => "The job runs now, and a run that has not ended is stopped.",
+                    (_, Action::Scale { replicas: 0 }) => "All tasks of the service stop. Its volumes stay.",
+                    (_, Action::Scale { .. }) => "The number of replicas changes.",
+                    _ => "A rolling update replaces the tasks with new ones of the same version.",
                 };
-                encode_plan(&swarm.plan_edit(id, &self.edit(), pull, Pinning::default()).await?, summary, None)
+                (line.to_owned(), swarm.plan_edit(id, &self.edit(), pull, Pinning::default()).await?)
             }
-            Action::RollBack => {
-                let version = swarm.service(id).await?.version.index;
-                encode_plan(&swarm.plan_roll_back(id).await?, "The service's last change is undone.", Some(version))
-            }
-            Action::RollBackStack => {
-                let plan = self.plan_stack_rollback(&swarm, pull).await?;
-                let summary = format!("The stack returns to release {}.", plan.rollback_target().unwrap_or_default());
-                encode_plan(&plan, &summary, plan.rollback_target())
+            Action::RollBack => ("The service's last change is undone.".to_owned(), swarm.plan_roll_back(id).await?),
+            Action::RollBackStack { to } => {
+                let plan =
+                    swarm.plan_stack_rollback(id, RollBackStack { to, ..RollBackStack::default() }, &pull()?).await?;
+                (format!("The stack returns to release {}.", plan.rollback_target().unwrap_or_default()), plan)
             }
             Action::Promote => {
-                let service = swarm.service(id).await?;
-                let image = service.spec.task_template.container_spec.and_then(|it| it.image).unwrap_or_default();
-                json!({ "lines": [format!("The remaining tasks get the canary's version, with the image {image}.")] })
+                let container = swarm.service(id).await?.spec.task_template.container_spec;
+                let image = container.and_then(|container| container.image).unwrap_or_default();
+                (format!("The remaining tasks get the canary's version, with the image {image}."), Plan::default())
             }
-            Action::Drain => json!({ "lines": swarm.plan_drain(id).await? }),
+            Action::Drain => return Ok((swarm.plan_drain(id).await?, Plan::default())),
             Action::Pause => {
-                json!({ "lines": ["Its tasks keep running. No task starts there, not even after a failure."] })
+                ("Its tasks keep running. No task starts there, not even after a failure.".to_owned(), Plan::default())
             }
             Action::Activate => {
-                json!({ "lines": ["The node takes tasks again. Those that have left it do not return."] })
+                let line = "The node takes tasks again. An update that has waited for it replaces its tasks now. Those that have left do not return.";
+                (line.to_owned(), Plan::default())
             }
-        })
+        };
+        Ok((vec![line], plan))
     }
 
+    /// Applies the change if its plan still holds, and waits for the result as the command line does.
     async fn apply(self, swarm: Swarm, pull: LoadPullOptions) -> skep_engine::Result<Value> {
-        let id = &self.id;
+        let (id, (lines, plan)) = (&self.id, self.describe(&swarm, pull).await?);
+        if encode_plan(&lines, &plan)["digest"] != json!(self.digest) {
+            return Err(Error::conflict(
+                "nothing was changed, because the plan is out of date: close this, and plan again",
+            ));
+        }
         let set_availability = async |availability: &str| {
+            let change = NodeChange { availability: Some(availability.to_owned()), ..NodeChange::default() };
             swarm
-                .change_node(id, &NodeChange { availability: Some(availability.to_owned()), ..NodeChange::default() })
+                .change_node(id, &change)
                 .await
+                .map(|()| json!({ "lines": [format!("Done: its availability is {availability}.")] }))
         };
-        let started =
-            |changed: skep_engine::services::Changed| ("The change has started.".to_owned(), changed.warnings);
-        let (result, warnings) = match self.action {
+        let changed = match self.action {
             Action::Scale { .. } | Action::Restart => {
-                started(swarm.edit_service(id, &self.edit(), pull, Pinning::default()).await?)
+                swarm.edit_service(id, &self.edit(), pull, Pinning::default()).await?
             }
-            Action::Promote => started(swarm.step_service(id, Step::Promote).await?),
-            Action::RollBack => started(swarm.roll_back_service(id, self.target.unwrap_or_default()).await?),
-            Action::RollBackStack => {
-                let plan = self.plan_stack_rollback(&swarm, pull).await?;
+            Action::Promote => swarm.step_service(id, Step::Promote).await?,
+            Action::RollBack => swarm.step_service(id, Step::RollBack).await?,
+            Action::RollBackStack { .. } => {
                 let (account, progress_timeout_ns) = ("dashboard".to_owned(), PROGRESS_TIMEOUT_DEFAULT_NS);
                 let options = ReleaseOptions { account, progress_timeout_ns, ..ReleaseOptions::default() };
                 let started = swarm.release_stack(plan, DeployStack::default(), &options, &pull()?, &mut drop).await?;
-                (format!("The rollback has started, as release {}.", started.release.number), started.deployed.warnings)
+                return await_result(outcome::of_release(&swarm, started.release), started.deployed.warnings).await;
             }
             Action::Drain => {
-                let watch = swarm.watch_drain(id).await?;
-                set_availability("drain").await?;
-                swarm.wait_for_drain(watch, Some(DRAIN_TIMEOUT), &mut |_| {}).await?;
-                ("The node is drained.".to_owned(), Vec::new())
+                let (watch, result) = (swarm.watch_drain(id).await?, set_availability("drain").await?);
+                return swarm.wait_for_drain(watch, Some(RESULT_TIMEOUT), &mut |_| {}).await.map(|()| result);
             }
-            Action::Pause => {
-                set_availability("pause").await.map(|()| ("The node is paused.".to_owned(), Vec::new()))?
-            }
-            Action::Activate => {
-                set_availability("active").await.map(|()| ("The node is active.".to_owned(), Vec::new()))?
-            }
+            Action::Pause => return set_availability("pause").await,
+            Action::Activate => return set_availability("active").await,
         };
-        Ok(json!({ "lines": [result], "warnings": warnings }))
+        await_result(outcome::of_service(&swarm, changed.id), changed.warnings).await
     }
+}
+
+async fn await_result(
+    outcome: impl Future<Output = skep_engine::Result<String>>,
+    warnings: Vec<String>,
+) -> skep_engine::Result<Value> {
+    let unfinished = |_| Ok("The change has not ended yet. It goes on, and this page shows its progress.".to_owned());
+    Ok(match tokio::time::timeout(RESULT_TIMEOUT, outcome).await.unwrap_or_else(unfinished) {
+        Ok(line) => json!({ "lines": [line], "warnings": warnings }),
+        Err(error) => json!({ "lines": [], "failure": chain_of(&error), "warnings": warnings }),
+    })
 }

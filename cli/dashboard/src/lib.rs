@@ -24,6 +24,7 @@ mod guard;
 mod http_routes;
 mod hub;
 mod logs;
+mod outcome;
 mod redaction;
 mod shell;
 mod snapshot;

@@ -106,7 +106,7 @@ fn encode_problem(problem: &Problem, log: Option<&Vec<String>>) -> Value {
         "cause": problem.cause,
         "remedy": problem.remedy,
         "log": log,
-        "causedByNode": problem.caused_by_node,
+        "rollbackTo": problem.rollback_to,
         "since": problem.since_ns / 1_000_000,
         "stack": problem.stack,
         "nodeId": problem.node_id,

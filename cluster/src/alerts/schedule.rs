@@ -58,7 +58,7 @@ impl Schedule {
         let until_ns = now_ns + delay_ns.max(requested_ns);
         self.backoff =
             outcome.error.is_some().then_some(Backoff { delay_ns, until_ns, url_version: outcome.url_version });
-        self.pending_since_ns.take_if(|_| outcome.error.is_none());
+        self.pending_since_ns.take_if(|_| outcome.error.is_none() && outcome.release_ended_ns.is_none());
         self.is_sending = false;
     }
 }

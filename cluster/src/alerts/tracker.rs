@@ -328,6 +328,7 @@ fn shortened(problem: &Problem) -> Problem {
         cause: ellipsis(without_health_output(&problem.cause), TEXT_CHARS_MAX),
         remedy: ellipsis(&problem.remedy, TEXT_CHARS_MAX),
         task_id: String::new(),
+        rollback_to: None,
         ..problem.clone()
     }
 }

@@ -1,6 +1,6 @@
 //! Dry runs: a release's checks run on a draft, which is then dropped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tonic::Request;
 
@@ -62,7 +62,7 @@ impl ControlService {
             before: &view,
             changes: services,
             are_blobs_committed: false,
-            working_pages: &[],
+            working_pages: &BTreeMap::new(),
         };
         let outcome = start.try_out(&draft)?;
         let (before, after) = (&view, outcome.draft.view());

@@ -1,5 +1,6 @@
 //! `StartRelease`: checks the request, and commits its networks, secrets and configs together with the release.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
@@ -106,9 +107,9 @@ impl ControlService {
     }
 
     /// A release that changes nothing cannot break a page, and a rollback must not fail for one that only the newer version has.
-    async fn list_working_pages(&self, view: &View, request: &StartReleaseRequest) -> Vec<String> {
+    async fn list_working_pages(&self, view: &View, request: &StartReleaseRequest) -> BTreeMap<String, u32> {
         if request.changes.is_empty() || request.options.as_ref().is_some_and(|options| options.rollback_to != 0) {
-            return Vec::new();
+            return BTreeMap::new();
         }
         let (clock, routes) = (self.env.clock.as_ref(), &self.route_resolver().resolve(view));
         Box::pin(Pages { broker: &self.logs, clock, view, routes, stack: &request.stack }.list_working()).await
@@ -179,7 +180,7 @@ impl ControlService {
         if store_actions.map(|action| action.encoded_len()).sum::<usize>() <= BLOB_BYTES_MAX {
             return Ok(None);
         }
-        self.draft_release(&view, request, inventory, None, &[])?;
+        self.draft_release(&view, request, inventory, None, &BTreeMap::new())?;
         for (position, change) in content_changes {
             self.decide_and_commit(|view| Ok((self.decide_blob_change(view, request, position, change)?, ()))).await?;
         }
@@ -194,7 +195,7 @@ impl ControlService {
         request: &StartReleaseRequest,
         inventory: &Inventory,
         previous_view: Option<&View>,
-        working_pages: &[String],
+        working_pages: &BTreeMap<String, u32>,
     ) -> Result<(Draft, u64), Error> {
         let Proposal { mut draft, services, refusals } = self.read_proposal(view, request, previous_view.is_none())?;
         if let Some(refusal) = refusals.into_iter().next() {

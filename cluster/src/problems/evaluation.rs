@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_common::human::ellipsis;
 
 use super::Kind;
+use super::remedy::Remedy;
 use super::services::Summary;
 use crate::api::Problem;
 use crate::model::{Node, Service, ServiceId, Task};
@@ -119,11 +120,22 @@ impl Evaluation {
         self.collected.contains_key(&(kind, object_id.to_owned()))
     }
 
-    /// The problem of a service of this stack that has no running task, other than `service`.
-    pub(super) fn other_outage_in_stack(&self, service: &Service) -> Option<&Problem> {
-        let outages = self.collected.range((Kind::ServiceDown, String::new())..(Kind::ServiceDegraded, String::new()));
-        let stack = Some(stack_of(service)).filter(|stack| !stack.is_empty())?;
-        outages.map(|(_, problem)| problem).find(|it| it.stack == stack && it.service_id != *service.id)
+    /// The services of a stack depend on each other. So while one of them waits for a node, the failures of the others' programs and
+    /// requests are that node's problem too.
+    pub(super) fn blame_absent_nodes(&mut self) {
+        let waits = |it: &&Problem| {
+            it.kind == Kind::ServiceDown.name() && !it.stack.is_empty() && !it.caused_by_node.is_empty()
+        };
+        let outages =
+            BTreeMap::from_iter(self.collected.values().filter(waits).map(|it| (it.stack.clone(), it.clone())));
+        let is_failure =
+            |(kind, _): &(Kind, String)| ![Kind::OutOfMemory, Kind::UpdateFailed, Kind::ReleaseFailed].contains(kind);
+        for (_, problem) in self.collected.iter_mut().filter(|(key, it)| is_failure(key) && !it.task_id.is_empty()) {
+            let Some(outage) = outages.get(&problem.stack) else { continue };
+            problem.cause = one_line(&format!("{}; {} waits for its node", problem.cause, outage.object));
+            (problem.remedy, problem.rollback_to) = (outage.remedy.clone(), None);
+            problem.caused_by_node.clone_from(&outage.caused_by_node);
+        }
     }
 
     /// Adds a problem, unless the object has one of this kind already.
@@ -132,10 +144,11 @@ impl Evaluation {
         problem_kind: Kind,
         object: Object<'_>,
         cause: impl AsRef<str>,
-        remedy: impl AsRef<str>,
+        remedy: impl Into<Remedy>,
     ) -> &mut Problem {
+        let Remedy { text, rollback_to } = remedy.into();
         let entry = self.collected.entry((problem_kind, object.id.to_owned()));
-        entry.or_insert_with(|| object.problem(problem_kind, cause.as_ref(), remedy.as_ref()))
+        entry.or_insert_with(|| Problem { rollback_to, ..object.problem(problem_kind, cause.as_ref(), &text) })
     }
 
     /// Adds a problem, or puts this cause and remedy before those of the one that the object has.

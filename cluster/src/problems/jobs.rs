@@ -45,7 +45,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
             format!("{}, and run `skep service update --force {}`", service_context.diagnosis(), service.name());
         // The last change of a job that is in no stack is usually its next run, and no version to go back from.
         let remedy = match stack_of(service) {
-            "" => repair,
+            "" => repair.into(),
             _ => service_context.context.service_remedy(service, &repair),
         };
         evaluation.add(Kind::JobFailed, service_context.failing_object(), &cause, remedy).since_ns = since_ns;

@@ -79,7 +79,7 @@ pub(crate) fn merge_for_alerts<'a>(
 fn combine(members: &[Problem]) -> Option<Problem> {
     let first = members.first()?;
     let explanation = EXPLANATIONS.iter().find_map(|kind| members.iter().find(|member| member.kind == kind.name()));
-    let Problem { cause, remedy, task_id, .. } =
+    let Problem { cause, remedy, rollback_to, task_id, .. } =
         explanation.filter(|_| first.caused_by_node.is_empty()).unwrap_or(first).clone();
-    Some(Problem { cause, remedy, task_id, ..first.clone() })
+    Some(Problem { cause, remedy, rollback_to, task_id, ..first.clone() })
 }

@@ -1,7 +1,7 @@
 //! Connects to the ports of routes, so that a wrong port is found before any client asks for it.
 //!
-//! A service is probed until it accepts connections, and again when its ports, its tasks' ports or its oldest task change. The proxies
-//! report connections that are refused later.
+//! A service is probed until it accepts connections, and again when its ports, its tasks' ports or its oldest task change. Later
+//! refusals show as failed requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

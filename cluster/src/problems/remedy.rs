@@ -4,50 +4,69 @@ use skep_common::duration::SECOND_NS;
 
 use super::Context;
 use super::evaluation::stack_of;
-use crate::api::{Release, ReleaseAction, ReleaseState};
+use crate::api::{Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseState};
 use crate::model::{Node, NodeAvailability, Service, UpdateState};
 
 /// A version that has run for longer than this is not blamed for a failure.
 const NEW_VERSION_NS: i64 = 3600 * SECOND_NS;
 
+/// What to do about a problem.
+pub(super) struct Remedy {
+    pub text: String,
+    /// Set if that is a rollback: the stack's release, or 0 for a service's previous spec.
+    pub rollback_to: Option<u64>,
+}
+
+impl<T: AsRef<str>> From<T> for Remedy {
+    fn from(text: T) -> Self {
+        Self { text: text.as_ref().to_owned(), rollback_to: None }
+    }
+}
+
 impl Context<'_> {
     /// The return from a new version if there is a good one to return to, and otherwise `repair`.
-    pub(super) fn service_remedy(self, service: &Service, repair: &str) -> String {
+    pub(super) fn service_remedy(self, service: &Service, repair: &str) -> Remedy {
+        let has_new_version = self.has_new_version(service) && !service.has_rollback_status();
         let Some(release) = self.view.latest_release(stack_of(service)) else {
-            return match self.has_new_version(service) && !service.has_rollback_status() {
-                true => format!("run `skep service rollback {}`", service.name()),
-                false => repair.to_owned(),
-            };
+            let rollback = format!("run `skep service rollback {}`", service.name());
+            return if has_new_version { Remedy { text: rollback, rollback_to: Some(0) } } else { repair.into() };
         };
         let entry = release.services.iter().find(|entry| entry.service_id == *service.id);
         let is_changed = entry.is_some_and(|entry| entry.action() != ReleaseAction::Keep);
         let is_blamed = release.failure.as_ref().is_some_and(|failure| failure.service_id == *service.id);
         let has_succeeded = release.state() == ReleaseState::Succeeded;
+        let is_changed_by_hand = |entry: &ReleaseService| {
+            self.view.services().get(entry.service_id.as_str()).is_some_and(|it| it.spec_version > entry.spec_version)
+        };
 
-        // A change by hand is undone by the release itself.
-        let is_changed_by_hand = entry.is_some_and(|entry| service.spec_version > entry.spec_version);
-        if has_succeeded && is_changed_by_hand && self.has_new_version(service) {
-            return return_to(release);
+        // A change by hand is undone by the release that it has changed.
+        let current_release = if has_succeeded { Some(release) } else { self.last_good_release(release) };
+        if let Some(current_release) =
+            current_release.filter(|_| has_new_version && entry.is_some_and(is_changed_by_hand))
+        {
+            return return_to(current_release);
         }
-        // A rollback has no version of its own, so going further back would repair nothing.
+        // Only the stack's last change is suspect. A rollback has no version of its own, so going further back would repair nothing.
         let is_deploy = release.options.as_ref().is_none_or(|options| options.rollback_to == 0);
-        let is_new = is_changed && is_deploy && self.age_ns(release.ended_at_ns) < NEW_VERSION_NS;
-        match self.last_good_release(release) {
-            Some(good_release) if has_succeeded && is_new => return_to(good_release),
-            _ if release.state() == ReleaseState::Failed && (is_changed || is_blamed) => self.release_remedy(release),
-            _ if release.state() == ReleaseState::RolledBack && is_blamed => self.release_remedy(release),
-            _ if release.state() == ReleaseState::RolledBack => {
-                format!("{repair}; release {} was undone", release.number)
-            }
-            _ => format!("{repair}; the stack is at release {}", release.number),
+        let is_last_change = !release.services.iter().any(|it| it.service_id != *service.id && is_changed_by_hand(it));
+        let is_new = is_changed && is_deploy && is_last_change && self.age_ns(release.ended_at_ns) < NEW_VERSION_NS;
+        match (release.state(), self.last_good_release(release)) {
+            (ReleaseState::Succeeded, Some(good_release)) if is_new => return_to(good_release),
+            (ReleaseState::Failed, _) if is_changed || is_blamed => self.release_remedy(release),
+            (ReleaseState::RolledBack, _) if is_blamed => self.release_remedy(release),
+            (ReleaseState::RolledBack, _) => format!("{repair}; release {} was undone", release.number).into(),
+            _ => format!("{repair}; the stack is at release {}", release.number).into(),
         }
     }
 
     /// The remedy for a release that has failed.
-    pub(super) fn release_remedy(self, release: &Release) -> String {
-        match self.last_good_release(release).filter(|_| release.state() == ReleaseState::Failed) {
+    pub(super) fn release_remedy(self, release: &Release) -> Remedy {
+        // The old version runs again, and its page still fails, as after a migration.
+        let is_undone =
+            release.rollback_failure.as_ref().is_some_and(|it| it.kind() == ReleaseFailureKind::RouteRefused);
+        match self.last_good_release(release).filter(|_| release.state() == ReleaseState::Failed && !is_undone) {
             Some(good_release) => return_to(good_release),
-            None => format!("correct what has failed in release {}, and deploy the stack again", release.number),
+            None => format!("correct what has failed in release {}, and deploy the stack again", release.number).into(),
         }
     }
 
@@ -71,8 +90,9 @@ impl Context<'_> {
     }
 }
 
-fn return_to(release: &Release) -> String {
-    format!("run `skep stack rollback --to {} {}`", release.number, release.stack)
+fn return_to(release: &Release) -> Remedy {
+    let text = format!("run `skep stack rollback --to {} {}`", release.number, release.stack);
+    Remedy { text, rollback_to: Some(release.number) }
 }
 
 /// The cause for a task that waits for an absent node.

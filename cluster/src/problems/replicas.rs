@@ -100,7 +100,7 @@ pub(super) fn check(service_context: &Subject<'_>, evaluation: &mut Evaluation) 
             Some(node) => evaluation.add(kind, affected_object, cause, node_remedy(node)),
             None => evaluation.add(kind, service_context.failing_object(), cause, service_context.remedy()),
         };
-        problem.since_ns = since_ns.unwrap_or(0);
+        problem.since_ns = since_ns.unwrap_or(0).max(replica_fault.node.map_or(0, |node| node.status.since_ns));
         problem.caused_by_node = replica_fault.node.map(|node| node.id.to_string()).unwrap_or_default();
         return Summary::new(state, &replica_fault.cause);
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use itertools::Itertools;
 use skep_common::duration::SECOND_NS;
 
-use super::{Context, Kind};
+use super::{Context, Kind, describe_duration};
 use crate::api::RouteRequests;
 use crate::model::{Node, Service};
 
@@ -56,7 +56,8 @@ impl<'a> RecentRequests<'a> {
             502 => "got status 502 or an incomplete response".to_owned(),
             status => format!("got status {status}"),
         };
-        let cause = format!("{failed} of its {total} recent requests have failed, and the last one {ending}");
+        let ago = if age_ns > QUIET_NS / 3 { format!(", {} ago", describe_duration(age_ns)) } else { String::new() };
+        let cause = format!("{failed} of its {total} recent requests have failed, and the last one {ending}{ago}");
         Some(FailedRequests { cause, nodes: failing.map(|(node, _)| *node).collect() })
     }
 }

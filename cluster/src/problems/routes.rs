@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use itertools::Itertools;
 use skep_routes::{FILE_PROVIDER, Middleware, Route, Target};
 
-use super::requests::RecentRequests;
+use super::remedy::Remedy;
+use super::requests::{FailedRequests, RecentRequests};
 use super::services::State;
 use super::{Context, Evaluation, Kind, Object, list_names};
-use crate::api::{Problem, RouteFailure};
-use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, Node, ProxySpec, Service, Task, proxy_node_filter};
+use crate::api::Problem;
+use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, ProxySpec, Service, Task, proxy_node_filter};
 use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
@@ -22,8 +23,6 @@ enum Finding {
     CannotProbe(String),
     /// The HTTP route does not work. The fields are a description of the cause and the suggested fix.
     Fails(String, String),
-    /// Its tasks do not answer, or answer with errors, for this cause.
-    Errors(String),
 }
 
 pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
@@ -46,7 +45,7 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
         if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
             evaluation.mark_unknown(Kind::Route, &route_id(service, &problem.name));
         } else {
-            add_problem(service, &problem.name, &problem.message, &correction(service), evaluation);
+            add_problem(service, &problem.name, &problem.message, correction(service), evaluation);
         }
     }
     check_served_routes(context, evaluation);
@@ -60,7 +59,7 @@ fn add_problem<'a>(
     service: &Service,
     name: &str,
     cause: &str,
-    remedy: &str,
+    remedy: impl Into<Remedy>,
     evaluation: &'a mut Evaluation,
 ) -> &'a mut Problem {
     let id = route_id(service, name);
@@ -104,14 +103,7 @@ fn check_proxies(context: Context<'_>, proxy: &ProxySpec, evaluation: &mut Evalu
 }
 
 fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
-    let mut route_failures: BTreeMap<&str, Vec<(&Node, &RouteFailure)>> = BTreeMap::new();
-    let mut lacks_reports = context.awaits_reports();
-    for (node, health) in context.reporting_nodes() {
-        lacks_reports |= health.routes_incomplete;
-        for failure in &health.failing_routes {
-            route_failures.entry(&failure.route).or_default().push((node, failure));
-        }
-    }
+    let lacks_reports = context.awaits_reports() || context.reporting_nodes().any(|(_, it)| it.routes_incomplete);
     let recent_requests = RecentRequests::collect(context);
     let (mut pending_services, mut probe_errors) = (Vec::new(), BTreeMap::new());
     for service_routes in &context.reports.routes.services {
@@ -125,32 +117,19 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
                 route.error.iter().for_each(|error| add_file_problem(id, &name, error, evaluation));
                 continue;
             };
-            let route_failures = route_failures.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-            let failed_requests = recent_requests.failures_of(&name, service);
-            let finding = match (judge_route(context, service, route, route_failures, evaluation), &failed_requests) {
-                (Finding::NoTasks, Some(_)) if is_stopped(evaluation, &service.id) => {
-                    judge_stopped(service, evaluation)
-                }
-                (Finding::NoTasks, None) if is_stopped(evaluation, &service.id) => Finding::Works,
-                (finding @ (Finding::NoTasks | Finding::Fails(..) | Finding::Errors(_)), _) | (finding, None) => {
-                    finding
-                }
-                (_, Some(requests)) => Finding::Errors(requests.cause.clone()),
-            };
-            match finding {
-                Finding::Works if !lacks_reports => continue,
-                Finding::Works | Finding::NoTasks => {}
-                Finding::NotProbedYet => pending_services.push(service.name()),
-                Finding::CannotProbe(reason) => probe_errors.extend([(service.name(), reason)]),
-                Finding::Fails(cause, remedy) => _ = add_problem(service, &name, &cause, &remedy, evaluation),
-                Finding::Errors(cause) => {
-                    let mut proxies = Vec::from_iter(route_failures.iter().map(|(node, _)| *node));
-                    proxies.extend(failed_requests.into_iter().flat_map(|requests| requests.nodes));
-                    let explanation = explain_errors(context, service, route, &proxies, evaluation);
-                    let cause = format!("{cause}{}", explanation.cause);
-                    let problem = add_problem(service, &name, &cause, &explanation.remedy, evaluation);
-                    (problem.caused_by_node, problem.task_id) = (explanation.caused_by_node, explanation.task_id);
-                }
+            let finding = judge_route(context, service, route, evaluation);
+            let has_no_replicas = finding == Finding::NoTasks && is_stopped(evaluation, &service.id);
+            match (finding, recent_requests.failures_of(&name, service)) {
+                (Finding::Fails(cause, remedy), _) => _ = add_problem(service, &name, &cause, remedy, evaluation),
+                (_, Some(_)) if has_no_replicas => add_stopped_problem(service, &name, evaluation),
+                (_, None) if has_no_replicas && !lacks_reports => continue,
+                // That is its service's problem.
+                (Finding::NoTasks, _) => {}
+                (_, Some(requests)) => add_failed_requests(context, service, route, &requests, evaluation),
+                (Finding::Works, None) if !lacks_reports => continue,
+                (Finding::Works, None) => {}
+                (Finding::NotProbedYet, None) => pending_services.push(service.name()),
+                (Finding::CannotProbe(reason), None) => probe_errors.extend([(service.name(), reason)]),
             }
             evaluation.mark_unknown(Kind::Route, &route_id(service, &name));
         }
@@ -165,14 +144,14 @@ fn check_served_routes(context: Context<'_>, evaluation: &mut Evaluation) {
     }
 }
 
-/// The origin of the errors that these proxies get on a route, as the end of a cause, a remedy, and a node or a task.
-fn explain_errors(
+fn add_failed_requests(
     context: Context<'_>,
     service: &Service,
     route: &Route,
-    proxies: &[&Node],
-    evaluation: &Evaluation,
-) -> Problem {
+    FailedRequests { cause, nodes: proxies }: &FailedRequests<'_>,
+    evaluation: &mut Evaluation,
+) {
+    let route_name = route.matcher.to_string();
     let targets = route.target.iter().chain(auth_targets(route));
     let tasks = targets.flat_map(|target| context.view.tasks_of_service(&target.service_id)).map(|task| &**task);
     let tasks: Vec<&Task> = tasks.filter(|task| task.is_running_as_desired()).collect();
@@ -183,25 +162,17 @@ fn explain_errors(
     let mut node_ids = context.members().map(|node| node.id.as_str());
     if let Some(id) = node_ids.find(|id| evaluation.has(Kind::Tunnel, id) && passes_tunnel_of(id)) {
         let name = context.view.node_name(id);
-        let (cause, remedy) = (format!("; they pass the tunnels of {name}"), format!("repair the tunnels of {name}"));
-        return Problem { cause, remedy, caused_by_node: id.to_string(), ..Problem::default() };
+        let (cause, remedy) =
+            (format!("{cause}; they pass the tunnels of {name}"), format!("repair the tunnels of {name}"));
+        return id.clone_into(&mut add_problem(service, &route_name, &cause, remedy, evaluation).caused_by_node);
     }
-    // The services of a stack depend on each other, so the one that is down is repaired first.
-    if let Some(outage) = evaluation.other_outage_in_stack(service) {
-        return Problem { cause: format!("; {} is down", outage.object), ..outage.clone() };
-    }
-    let repair = format!("remove the cause that `skep service logs {}` shows", service.name());
-    let task_id = tasks.first().map(|task| task.id.to_string()).unwrap_or_default();
-    Problem { remedy: context.service_remedy(service, &repair), task_id, ..Problem::default() }
+    let remedy =
+        context.service_remedy(service, &format!("remove the cause that `skep service logs {}` shows", service.name()));
+    add_problem(service, &route_name, cause, remedy, evaluation).task_id =
+        tasks.first().map(|task| task.id.to_string()).unwrap_or_default();
 }
 
-fn judge_route(
-    context: Context<'_>,
-    service: &Service,
-    route: &Route,
-    route_failures: &[(&Node, &RouteFailure)],
-    evaluation: &Evaluation,
-) -> Finding {
+fn judge_route(context: Context<'_>, service: &Service, route: &Route, evaluation: &Evaluation) -> Finding {
     if let Some(error) = configuration_errors(context.view, route).next() {
         return Finding::Fails(error, correction(service));
     }
@@ -219,27 +190,18 @@ fn judge_route(
         );
     }
     let targets = route.target.iter().chain(auth_targets);
-    let finding = targets.map(|target| judge_target(context, target, evaluation)).max().unwrap_or(Finding::Works);
-    let is_owner_or_target =
-        |id: &String| service.id == *id || route.target.as_ref().is_some_and(|it| it.service_id == *id);
-    let route_failures = || route_failures.iter().filter(|(_, failure)| is_owner_or_target(&failure.service_id));
-    match route_failures().next() {
-        Some((_, failure)) if !matches!(finding, Finding::NoTasks | Finding::Fails(..)) => {
-            let nodes = list_names(route_failures().map(|(node, _)| node.hostname()));
-            Finding::Errors(format!("the proxy on {nodes} cannot connect to any task: {}", failure.error))
-        }
-        _ => finding,
-    }
+    targets.map(|target| judge_target(context, target, evaluation)).max().unwrap_or(Finding::Works)
 }
 
 /// The problem of a route that has clients although its service is meant to have no task.
-fn judge_stopped(service: &Service, evaluation: &Evaluation) -> Finding {
+fn add_stopped_problem(service: &Service, route: &str, evaluation: &mut Evaluation) {
     let name = service.name();
     let (state, command) = match evaluation.services.get(&service.id).map(|summary| summary.state) {
         Some(State::Completed) => ("has exited and is not restarted", format!("update --force {name}")),
         _ => ("has no replicas", format!("scale {name}=1")),
     };
-    Finding::Fails(format!("clients get 503, because {name} {state}"), format!("run `skep service {command}`"))
+    let cause = format!("clients get 503, because {name} {state}");
+    add_problem(service, route, &cause, format!("run `skep service {command}`"), evaluation);
 }
 
 fn is_stopped(evaluation: &Evaluation, service_id: &str) -> bool {

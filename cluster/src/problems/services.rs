@@ -7,6 +7,7 @@ use skep_common::duration::SECOND_NS;
 use super::OVERDUE_NS;
 use super::evaluation::one_line;
 use super::failures::Failures;
+use super::remedy::Remedy;
 use super::{Context, Evaluation, Object, describe_duration, jobs, ports, replicas, updates};
 use crate::api::{ServiceCheck, ServiceOutcome, ServiceSummary};
 use crate::model::{Node, Service, Task, TaskState};
@@ -135,7 +136,7 @@ impl<'a> Subject<'a> {
         format!("remove the cause that `skep service {command} {}` shows", self.service.name())
     }
 
-    pub(super) fn remedy(&self) -> String {
+    pub(super) fn remedy(&self) -> Remedy {
         self.context.service_remedy(self.service, &self.diagnosis())
     }
 

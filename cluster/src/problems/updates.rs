@@ -34,7 +34,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
             stall_cause.or_else(|| checked_service.tasks.iter().find_map(|task| checked_service.obstacle(task)))
         {
             let awaited_node = checked_service.tasks.iter().find_map(|task| checked_service.awaited_node(task));
-            let remedy = awaited_node.map_or_else(|| checked_service.remedy(), node_remedy);
+            let remedy = awaited_node.map_or_else(|| checked_service.remedy(), |node| node_remedy(node).into());
             evaluation.add(Kind::UpdateWaiting, failing_object, cause, remedy).caused_by_node =
                 awaited_node.map(|node| node.id.to_string()).unwrap_or_default();
         }
@@ -44,7 +44,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
         UpdateState::RollbackStarted | UpdateState::RollbackCompleted if is_open_rollback(checked_service, status) => {
             let remedy = match checked_service.context.view.latest_release(stack_of(service)) {
                 Some(release) if release.failure.is_some() => checked_service.context.release_remedy(release),
-                _ => format!("to keep the version that runs again, run `skep service update {name}`"),
+                _ => format!("to keep the version that runs again, run `skep service update {name}`").into(),
             };
             (Kind::UpdateFailed, remedy)
         }
@@ -54,7 +54,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
         {
             (
                 Kind::UpdateWaiting,
-                format!("check the canary, and run `skep service promote {name}`; `service abort` undoes it"),
+                format!("check the canary, and run `skep service promote {name}`; `service abort` undoes it").into(),
             )
         }
         _ => return,

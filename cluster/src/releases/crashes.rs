@@ -84,6 +84,6 @@ pub(crate) fn fail_after_late_crash(view: &View, release: &Release, now_ns: i64)
     (entry.stage, entry.message) = (ReleaseStage::Failed.into(), cause.clone());
     let (service, service_id, kind) = (entry.name.clone(), entry.service_id.clone(), ReleaseFailureKind::Paused.into());
     release.failure = Some(ReleaseFailure { service, service_id, kind, cause, ..ReleaseFailure::default() });
-    release.set_state(ReleaseState::Failed);
+    super::history::end_release(&mut release, ReleaseState::Failed, now_ns);
     Some(view.put_record(&release_key(&release.stack, release.number), release))
 }

@@ -35,8 +35,8 @@ struct Probe {
 pub(crate) enum ProbeKey {
     /// The route ports of the service with this ID and spec version.
     Ports(String, u64),
-    /// These pages of the stack.
-    Pages(Vec<String>),
+    /// The stack's pages that had these statuses.
+    Pages(BTreeMap<String, u32>),
 }
 
 #[derive(Default)]

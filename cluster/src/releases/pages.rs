@@ -2,6 +2,7 @@
 //!
 //! The requests go straight to a task, so neither DNS, a certificate nor a route's password is in their way.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -21,17 +22,45 @@ use crate::store::View;
 const TIMEOUT_BEFORE: Duration = Duration::from_secs(2);
 const TIMEOUT_AFTER: Duration = Duration::from_secs(10);
 const PARALLELISM: usize = 16;
-/// The length of `HTTP/1.1 200`.
-const STATUS_END: usize = 12;
+const REDIRECTS_MAX: usize = 5;
+const HEAD_BYTES_MAX: usize = 64 << 10;
+const HEADERS_MAX: usize = 200;
 
 /// The first page of a route, and the task that is asked for it.
 struct Page<'a> {
-    /// The host and the path, as the task gets them.
-    url: String,
-    request: String,
+    host: String,
+    /// The path as the task gets it.
+    path: String,
+    scheme: &'static str,
+    /// Whether the service has all of the host's pages, under the paths that clients use. Only then can a redirect be followed.
+    has_whole_host: bool,
     service: &'a Service,
     task: &'a Task,
     port: u16,
+}
+
+impl Page<'_> {
+    fn url(&self) -> String {
+        format!("{}{}", self.host, self.path)
+    }
+
+    /// The path of a location on the page's host.
+    fn path_of<'l>(&self, location: &'l str) -> Option<&'l str> {
+        let path = location.strip_prefix(&format!("{}://{}", self.scheme, self.host)).unwrap_or(location);
+        Some(path).filter(|it| self.has_whole_host && it.starts_with('/') && !it.starts_with("//") && !it.contains(' '))
+    }
+}
+
+/// A status, or what happens in place of one.
+type Answer = Result<u16, &'static str>;
+
+/// Whether a page that had the status `before` is worse off. A login, a rate limit and 410 are decisions of the application.
+fn has_broken(before: u16, after: Answer) -> bool {
+    match after {
+        Ok(..400 | 401 | 410 | 429) => false,
+        Ok(400..500) => before < 400,
+        Ok(500..) | Err(_) => true,
+    }
 }
 
 /// Sends the requests of one stack.
@@ -44,27 +73,25 @@ pub(crate) struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    /// The pages that have a status below 400 now.
-    pub(crate) async fn list_working(&self) -> Vec<String> {
-        let responses = self.request_all(|_| true, TIMEOUT_BEFORE).await.into_iter();
-        responses.filter(|(_, status)| matches!(status, Some(Ok(..400)))).map(|(page, _)| page.url).collect()
+    /// The status of each page that has one below 500 now.
+    pub(crate) async fn list_working(&self) -> BTreeMap<String, u32> {
+        let answers = self.request_all(|_| true, TIMEOUT_BEFORE).await.into_iter();
+        answers.filter_map(|(page, answer)| Some((page.url(), answer?.ok().filter(|it| *it < 500)?.into()))).collect()
     }
 
-    /// Is stalled if one of these pages no longer works. A status such as 401 or 410 is a decision of the application, and no fault.
-    pub(crate) async fn check(&self, working_urls: &[String]) -> ServiceCheck {
-        let mut responses = self.request_all(|page| working_urls.contains(&page.url), TIMEOUT_AFTER).await.into_iter();
-        let failure = responses.find_map(|(page, status)| {
-            let fault = match status? {
-                Ok(status @ (404 | 500..)) => format!("answers with status {status}"),
-                Ok(_) => return None,
-                Err(fault) => fault.to_owned(),
-            };
+    /// Is stalled if one of the pages that had these statuses has broken.
+    pub(crate) async fn check(&self, statuses: &BTreeMap<String, u32>) -> ServiceCheck {
+        let mut answers = self.request_all(|page| statuses.contains_key(&page.url()), TIMEOUT_AFTER).await.into_iter();
+        let failure = answers.find_map(|(page, answer)| {
+            let (url, answer) = (page.url(), answer?);
+            let before = u16::try_from(*statuses.get(&url)?).ok().filter(|before| has_broken(*before, answer))?;
+            let fault = answer.map_or_else(str::to_owned, |status| format!("has status {status}"));
             Some(ReleaseFailure {
                 kind: ReleaseFailureKind::RouteRefused.into(),
                 service: page.service.name().to_owned(),
                 service_id: page.service.id.to_string(),
                 task_id: page.task.id.to_string(),
-                cause: format!("the page {} worked before this release, and now {fault}", page.url),
+                cause: format!("the page {url} had status {before} before this release, and now {fault}"),
             })
         });
         let outcome = if failure.is_some() { ServiceOutcome::Stalled } else { ServiceOutcome::Converged };
@@ -75,11 +102,11 @@ impl<'a> Pages<'a> {
         &self,
         is_selected: impl Fn(&Page<'_>) -> bool,
         timeout: Duration,
-    ) -> Vec<(Page<'a>, Option<Result<u16, &'static str>>)> {
+    ) -> Vec<(Page<'a>, Option<Answer>)> {
         let routes = self.routes.services.iter().flat_map(|service| &service.routes);
-        let pages = routes.filter_map(|route| self.page_of(route)).filter(is_selected).unique_by(|it| it.url.clone());
+        let pages = routes.filter_map(|route| self.page_of(route)).filter(is_selected).unique_by(Page::url);
         let requests = Vec::from_iter(pages.map(|page| async move {
-            let status = self.request(&page, timeout).await;
+            let status = self.follow(&page, timeout).await;
             (page, status)
         }));
         stream::iter(requests).buffered(PARALLELISM).collect().await
@@ -102,24 +129,40 @@ impl<'a> Pages<'a> {
         let task = tasks.max_by_key(|task| task.created_at_version)?;
         let port = serving_port(service, task, target.port.into())?.try_into().ok()?;
         let scheme = if route.matcher.schemes == Schemes::Http { "http" } else { "https" };
+        let mut routes = self.routes.services.iter().flat_map(|service| &service.routes);
+        let is_split =
+            routes.any(|other| other.matcher.host == route.matcher.host && other.matcher.path != PathMatch::Any);
+        Some(Page { host: host.clone(), path: path.to_owned(), scheme, has_whole_host: !is_split, service, task, port })
+    }
+
+    /// Requests a page, and follows its redirects. `None` if the task's node cannot be asked.
+    async fn follow(&self, page: &Page<'_>, timeout: Duration) -> Option<Answer> {
+        let mut path = page.path.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let (answer, location) = self.request(page, &path, timeout).await?;
+            match location.as_deref().and_then(|location| page.path_of(location)) {
+                Some(next_path) => path = next_path.to_owned(),
+                None => return Some(answer),
+            }
+        }
+        Some(Err("redirects without end"))
+    }
+
+    /// The answer, and the location of a redirect.
+    async fn request(&self, page: &Page<'_>, path: &str, timeout: Duration) -> Option<(Answer, Option<String>)> {
+        let Page { host, scheme, task, .. } = page;
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-Proto: {scheme}\r\nUser-Agent: skep-release\r\nAccept: */*\r\n\
              Connection: close\r\n\r\n"
         );
-        Some(Page { url: format!("{host}{path}"), request, service, task, port })
-    }
-
-    /// The status, or what the task does instead; `None` if its node cannot be asked.
-    async fn request(&self, page: &Page<'_>, timeout: Duration) -> Option<Result<u16, &'static str>> {
-        let request = TunnelPart { part: Some(Part::Data(page.request.clone().into())) };
         // Many servers take the end of their input for a client that has left.
-        let input = stream::iter([Ok(request)]).chain(stream::pending()).boxed();
-        let (node, end) = (&page.task.node_id, Some(TunnelEnd::Port(page.port)));
-        let open_tunnel = self.broker.open_tunnel(node, page.task.id.clone(), end, input);
+        let input = stream::iter([Ok(TunnelPart { part: Some(Part::Data(request.into())) })]).chain(stream::pending());
+        let end = Some(TunnelEnd::Port(page.port));
+        let open_tunnel = self.broker.open_tunnel(&task.node_id, task.id.clone(), end, input.boxed());
         let mut replies = self.clock.timeout(timeout, open_tunnel).await.ok()?.ok()?;
-        let read_status = async {
+        let read_head = async {
             let mut head = Vec::new();
-            while head.len() < STATUS_END {
+            while head.len() < HEAD_BYTES_MAX {
                 match replies.next().await?.ok()?.part? {
                     Part::Data(data) if data.is_empty() => break,
                     Part::Data(data) => head.extend_from_slice(&data),
@@ -127,10 +170,46 @@ impl<'a> Pages<'a> {
                     Part::Failed(_) => return None,
                     _ => {}
                 }
+                if let Some((status, location)) = parse_head(&head) {
+                    return Some((Ok(status), location));
+                }
             }
-            let digits = head.get(..STATUS_END).filter(|it| it.starts_with(b"HTTP/1.")).map(|it| &it[STATUS_END - 3..]);
-            Some(digits.and_then(|it| str::from_utf8(it).ok()?.parse().ok()).ok_or("gets no HTTP response"))
+            Some((Err("gets no HTTP response"), None))
         };
-        self.clock.timeout(timeout, read_status).await.unwrap_or(Some(Err("times out")))
+        self.clock.timeout(timeout, read_head).await.unwrap_or(Some((Err("times out"), None)))
+    }
+}
+
+/// The status of a complete head, and its location. A redirect that sets a cookie has none, because it may depend on that cookie.
+fn parse_head(head: &[u8]) -> Option<(u16, Option<String>)> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+    let status = response.parse(head).ok().filter(httparse::Status::is_complete).and(response.code)?;
+    let header = |name: &str| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+    let location = header("location").filter(|_| (300..400).contains(&status) && header("set-cookie").is_none());
+    Some((status, location.map(|header| String::from_utf8_lossy(header.value).into_owned())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_has_broken_if_its_status_is_of_a_worse_class_and_no_decision() {
+        for (before, after) in [(200, Ok(400)), (302, Ok(403)), (200, Ok(404)), (404, Ok(500)), (401, Err("times out"))]
+        {
+            assert!(has_broken(before, after), "{before} {after:?}");
+        }
+        for (before, after) in [(200, 302), (200, 401), (200, 410), (200, 429), (404, 404), (401, 403), (404, 200)] {
+            assert!(!has_broken(before, Ok(after)), "{before} {after}");
+        }
+    }
+
+    #[test]
+    fn redirect_that_sets_a_cookie_is_not_followed() {
+        let parse = |headers: &str| parse_head(format!("HTTP/1.1 302 Found\r\nLocation: /\r\n{headers}").as_bytes());
+        assert_eq!(parse(""), None);
+        assert_eq!(parse("\r\n"), Some((302, Some("/".to_owned()))));
+        assert_eq!(parse("Set-Cookie: a=b\r\n\r\n"), Some((302, None)));
     }
 }

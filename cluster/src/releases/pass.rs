@@ -185,10 +185,13 @@ impl Pass<'_> {
     /// Records the first failure of the release, or of its rollback.
     pub(super) fn record_failure(&mut self, service_index: usize, failure: ReleaseFailure) {
         let ReleaseService { name: service, service_id, .. } = self.entry(service_index).clone();
+        self.first_failure().get_or_insert(ReleaseFailure { service, service_id, ..failure });
+    }
+
+    /// The failure of the release, or of its rollback while that runs.
+    pub(super) fn first_failure(&mut self) -> &mut Option<ReleaseFailure> {
         let is_rolling_back = self.release.state() == ReleaseState::RollingBack;
-        let first_failure =
-            if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure };
-        first_failure.get_or_insert(ReleaseFailure { service, service_id, ..failure });
+        if is_rolling_back { &mut self.release.rollback_failure } else { &mut self.release.failure }
     }
 
     pub(super) fn fail(&mut self, service_index: usize, failure: ReleaseFailure) {

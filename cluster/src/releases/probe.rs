@@ -103,6 +103,8 @@ pub(crate) async fn probe_routes(
     let mut tasks = running_tasks.min_set_by_key(|task| view.is_task_outdated(service, task));
     tasks.sort_by_key(|task| task.status.running_at_ns);
     let Some(&oldest_task) = tasks.first() else { return check };
+    // A task that passes its health check has started, so it will not open the port much later.
+    let grace_ns = if oldest_task.has_health_check() { grace_ns.min(super::crashes::WARM_UP_NS) } else { grace_ns };
     let startup_grace_elapsed = clock.now_ns().abs_diff(oldest_task.status.running_at_ns) >= grace_ns.unsigned_abs();
     let prober = Prober {
         broker,

@@ -171,7 +171,7 @@ impl Pass<'_> {
         if self.options.timeout_ns > 0 {
             self.enforce_timeout(self.options.timeout_ns.max(TIMEOUT_MIN_NS), ReleaseStage::Reverting);
         }
-        if !self.has_stage(ReleaseStage::Reverting) && !self.draft.is_full() {
+        if !self.has_stage(ReleaseStage::Reverting) && !self.draft.is_full() && self.has_judged_pages() {
             let has_failed = self.release.rollback_failure.is_some();
             let final_state = if has_failed { ReleaseState::Failed } else { ReleaseState::RolledBack };
             self.end(final_state);

@@ -61,9 +61,9 @@ impl Pass<'_> {
         ![ReleaseStage::Waiting, ReleaseStage::Applied, ReleaseStage::Canary].into_iter().any(|it| self.has_stage(it))
     }
 
-    /// Fails the release for a page that has worked before it, and still does not after a warm-up. Returns whether that is decided.
-    fn has_judged_pages(&mut self) -> bool {
-        if self.plan.working_pages.is_empty() || self.release.failure.is_some() {
+    /// Fails the release, or its rollback, for a page that is still broken after a warm-up. Returns whether that is decided.
+    pub(super) fn has_judged_pages(&mut self) -> bool {
+        if self.plan.working_pages.is_empty() || self.first_failure().is_some() {
             return true;
         }
         let converged = ServiceCheck { outcome: ServiceOutcome::Converged.into(), ..ServiceCheck::default() };
@@ -74,9 +74,11 @@ impl Pass<'_> {
         }
         let failure = check.detail.unwrap_or_default();
         match self.positions.get(&failure.service).copied() {
-            Some(index) if self.entry(index).action() != ReleaseAction::Keep => self.fail(index, failure),
-            // Another service, such as its database, has broken the page.
-            _ => self.release.failure = Some(failure),
+            Some(index) if self.entry(index).action() != ReleaseAction::Keep && self.release.failure.is_none() => {
+                self.fail(index, failure)
+            }
+            // Something other than the service's own spec has broken the page, such as its database.
+            _ => *self.first_failure() = Some(failure),
         }
         true
     }

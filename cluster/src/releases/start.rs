@@ -1,6 +1,6 @@
 //! Starts a release: validates all its changes of services, supersedes its predecessor, and applies the first stage.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
 use prost::Message;
@@ -84,7 +84,7 @@ pub(crate) struct Start<'a> {
     /// Whether the secrets and configs were too large for the release's first commit, so that tasks have them already.
     pub are_blobs_committed: bool,
     /// The pages that must still work after the release.
-    pub working_pages: &'a [String],
+    pub working_pages: &'a BTreeMap<String, u32>,
 }
 
 impl Start<'_> {
@@ -120,7 +120,7 @@ impl Start<'_> {
                 .map(|entry| (entry, ReleaseStep::default())),
         );
         let mut release_plan =
-            ReleasePlan { route_moves, working_pages: self.working_pages.to_vec(), ..ReleasePlan::default() };
+            ReleasePlan { route_moves, working_pages: self.working_pages.clone(), ..ReleasePlan::default() };
         (release.services, release_plan.steps) =
             dependencies::order_steps(release_steps, resulting_draft.view()).into_iter().unzip();
         let baseline = baseline::capture(self.before, &release, &release_plan, draft_transaction.now_ns());

@@ -6,13 +6,12 @@ use std::sync::{Arc, Mutex};
 use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 use skep_routes::config::{Challenge, ChallengeResponse, Entry, ServiceRoutes, Settings};
-use skep_routes::{Middleware, Route};
+
 use tokio::time::Instant;
 
 use crate::lock;
 use crate::metrics::{RouteCounters, RouteMetrics};
 use crate::middleware::CompileError;
-use crate::outage::RouteFailure;
 use crate::route::CompiledRoute;
 use crate::router::Router;
 use crate::state::State;
@@ -181,36 +180,6 @@ impl Configuration {
             }
         }
         routing_tables
-    }
-
-    pub(crate) fn route_failures(&self) -> Vec<RouteFailure> {
-        let mut failures = Vec::new();
-        if self.upstreams.with_outage().is_empty() {
-            return failures;
-        }
-        for (config_entry, _) in self.entries.values() {
-            if let Entry::Routes(service) = &**config_entry {
-                failures.extend(service.routes.iter().filter_map(|route| self.route_failure(service, route)));
-            }
-        }
-        failures
-    }
-
-    fn route_failure(&self, service: &ServiceRoutes, route: &Route) -> Option<RouteFailure> {
-        let task_targets = route.target.iter().map(|target| (Some(target), "", format!("port {}", target.port)));
-        let auth_servers = route.middlewares.iter().filter_map(|middleware| match middleware {
-            Middleware::ForwardAuth(auth) => Some((auth.target.as_ref(), &*auth.url, "forward-auth server".to_owned())),
-            _ => None,
-        });
-        task_targets.chain(auth_servers).find_map(|(target, url, name)| {
-            let outage = self.upstreams.outage(target, url)?;
-            Some(RouteFailure {
-                error: format!("{name}: {}", outage.error?),
-                route: route.matcher.to_string(),
-                service_id: service.service_id.clone(),
-                duration: outage.since.elapsed(),
-            })
-        })
     }
 
     pub(crate) fn outcomes(&self) -> Vec<crate::Outcomes> {

@@ -95,7 +95,6 @@ pub(crate) async fn forward(
                     // not move other clients off their task.
                     if !is_protocol_refused(&error) {
                         backend.record_failure(&error);
-                        upstream.suspect_outage();
                     }
                     tried_backends.push(backend);
                     continue;

@@ -25,7 +25,7 @@ use crate::incoming::Incoming;
 use crate::interim::InterimRelay;
 use crate::limits::BUFFER_BYTES;
 use crate::lock;
-use crate::task_tls::{TaskConnector, is_protocol_refused};
+use crate::task_tls::TaskConnector;
 
 /// The timeout for connecting to a backend. It allows for two lost SYN packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -212,16 +212,6 @@ impl Backend {
             pool.shared.push((sender.clone(), Instant::now()));
         }
         Ok(Lease { backend: self.clone(), kind, sender, upload: None })
-    }
-
-    /// Opens a connection, and closes it without a request.
-    pub(crate) async fn probe(self: Arc<Self>, dialer: &Dialer) -> io::Result<()> {
-        let dial_with_timeout = |kind| tokio::time::timeout(CONNECT_TIMEOUT, self.dial(kind, dialer));
-        match dial_with_timeout(Kind::Short).await? {
-            // Try HTTP/2 too, because some gRPC servers speak nothing else.
-            Err(error) if is_protocol_refused(&error) => dial_with_timeout(Kind::Http2).await?.map(drop),
-            connect_result => connect_result.map(drop),
-        }
     }
 
     async fn dial(&self, kind: Kind, dialer: &Dialer) -> io::Result<Sender> {

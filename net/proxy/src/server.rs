@@ -18,7 +18,6 @@ use crate::client_socket::{ClientSocket, ResetOnAbort};
 use crate::client_stream::{ClientStream, Stream};
 use crate::configuration::Configuration;
 use crate::connection::Connection;
-use crate::outage::{self, RouteFailure};
 use crate::pool::Dialer;
 use crate::state::State;
 use crate::tls::{ACME_PROTOCOL, TlsServer};
@@ -98,21 +97,8 @@ impl Proxy {
                 }
             }
         };
-        let probe_loop = async {
-            loop {
-                sleep(SWEEP_INTERVAL).await;
-                let upstreams = self
-                    .0
-                    .configuration
-                    .try_lock()
-                    .map(|locked_config| locked_config.upstreams.with_outage())
-                    .unwrap_or_default();
-                outage::probe_all(upstreams, &proxy_state.dialer).await;
-            }
-        };
         tokio::select! {
             result = serve_future => result,
-            never = probe_loop => never,
             never = sweep_loop => never,
         }
     }
@@ -120,11 +106,6 @@ impl Proxy {
     /// Stops accepting, and closes each connection after its next response. Tunnels continue.
     pub fn retire(&self) {
         self.0.state.retired.cancel();
-    }
-
-    /// The routes whose tasks all refuse connections.
-    pub fn route_failures(&self) -> Vec<RouteFailure> {
-        lock(&self.0.configuration).route_failures()
     }
 
     /// The counts of served and failed requests of the current routes.

@@ -11,7 +11,6 @@ use skep_routes::{Protocol, Target, TaskTls};
 use tokio::time::Instant;
 
 use crate::middleware::CompileError;
-use crate::outage::Outage;
 use crate::pool::{Backend, Transport};
 use crate::task_tls::TaskConnector;
 use crate::{lock, tls};
@@ -107,22 +106,6 @@ impl Upstreams {
         Ok(upstream)
     }
 
-    /// The upstreams with a suspected or confirmed outage.
-    pub(crate) fn with_outage(&self) -> Vec<Arc<Upstream>> {
-        self.0.values().filter(|upstream| lock(&upstream.outage).is_some()).cloned().collect()
-    }
-
-    /// Returns the recorded outage (all backends refuse connections) of the service port `target`. If `target` is `None`, returns that of
-    /// the external server at `url`.
-    pub(crate) fn outage(&self, target: Option<&Target>, url: &str) -> Option<Outage> {
-        let outage_of = |upstream: &Arc<Upstream>| lock(&upstream.outage).clone();
-        if let Some(target) = target {
-            return outage_of(self.0.get(&(Key::Service(target.service_id.clone(), target.port), target.tls.clone()))?);
-        }
-        let server = self.0.get(&(Key::External(url.to_owned()), None))?;
-        outage_of(server).or_else(|| lock(&server.mirrors).iter().find_map(|mirror| outage_of(&mirror.upgrade()?)))
-    }
-
     /// Closes idle connections, and forgets the upstreams that nothing refers to.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.0.retain(|_, upstream| Arc::strong_count(upstream) > 1);
@@ -136,7 +119,6 @@ impl Upstreams {
 pub(crate) struct Upstream {
     balancer: Mutex<Balancer>,
     requests: AtomicUsize,
-    pub outage: Mutex<Option<Outage>>,
     /// When a route to this upstream was last added or changed.
     pub routed_at: Mutex<Option<Instant>>,
     /// The variants of this upstream that connect to the same backend servers with different TLS settings.
@@ -199,11 +181,6 @@ impl Upstream {
 
     pub(crate) fn backends(&self) -> Vec<Arc<Backend>> {
         lock(&self.balancer).backends.clone()
-    }
-
-    /// Marks the backends for probing, after a connection to one of them has failed.
-    pub(crate) fn suspect_outage(&self) {
-        lock(&self.outage).get_or_insert_with(|| Outage { since: Instant::now(), error: None });
     }
 
     /// When a task was last added or removed.

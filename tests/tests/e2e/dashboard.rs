@@ -118,15 +118,51 @@ fn one_connection_carries_the_swarms_changes_and_a_log() {
     serving.stop();
 }
 
-/// Plans a change, and applies it with the plan's target. Returns the plan and the result.
 #[track_caller]
-fn plan_and_apply(node: &Node, address: &str, mut change: Value) -> [String; 2] {
-    ["plan", "apply"].map(|path| {
-        let (url, request) = (address.replace("?token=", &format!("{path}?token=")), change.to_string());
-        let (_, body) = curl_request(node, &["-H", "Content-Type: application/json", "-d", &request, &url]);
-        change["target"] = serde_json::from_str::<Value>(&body).unwrap()["target"].clone();
-        body
-    })
+fn post(node: &Node, address: &str, path: &str, change: &Value) -> String {
+    let (url, request) = (address.replace("?token=", &format!("{path}?token=")), change.to_string());
+    curl_request(node, &["-H", "Content-Type: application/json", "-d", &request, &url]).1
+}
+
+/// Plans a change, runs `meanwhile`, and agrees to the plan. Returns the plan and the result.
+#[track_caller]
+fn plan_and_apply_after(node: &Node, address: &str, mut change: Value, meanwhile: impl FnOnce()) -> [String; 2] {
+    let plan = post(node, address, "plan", &change);
+    change["digest"] = serde_json::from_str::<Value>(&plan).unwrap()["digest"].clone();
+    meanwhile();
+    [plan, post(node, address, "apply", &change)]
+}
+
+#[track_caller]
+fn plan_and_apply(node: &Node, address: &str, change: Value) -> [String; 2] {
+    plan_and_apply_after(node, address, change, || {})
+}
+
+#[test]
+fn plan_that_is_out_of_date_is_not_applied() {
+    let lab = with_web();
+    let node = lab.node(1);
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+    let scale_by_hand = || drop(node.skep(&["service", "scale", "-d", "web=3"]).ok());
+    let change = json!({ "id": "web", "action": "scale", "replicas": 2 });
+    assert!(plan_and_apply_after(node, &address, change, scale_by_hand)[1].contains("out of date"));
+    wait_running(node, "web", 3);
+    serving.stop();
+}
+
+#[test]
+fn result_of_a_change_says_why_it_has_failed_or_makes_no_progress() {
+    let lab = with_web();
+    let node = lab.node(1);
+    let run = |line: &str| node.skep(&Vec::from_iter(line.split(' '))).ok();
+    run("service create -d --name job --mode replicated-job --restart-condition none busybox false");
+    run("service create -q --name single --replicas-max-per-node 1 --init busybox sleep 1000");
+    let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
+    let [_, result] = plan_and_apply(node, &address, json!({ "id": "job", "action": "restart" }));
+    assert!(result.contains("has failed") && result.contains("exit (1)"), "{result}");
+    let [_, result] = plan_and_apply(node, &address, json!({ "id": "single", "action": "scale", "replicas": 2 }));
+    assert!(result.contains("makes no progress: no suitable node"), "{result}");
+    serving.stop();
 }
 
 #[test]
@@ -139,7 +175,7 @@ fn plan_of_a_rollback_says_which_version_will_run() {
     assert!(roll_back()[0].contains("the tasks keep their version"));
     node.skep(&["service", "update", "-d", "--replicas", "0", "--image", "nginx", "web"]).ok();
     let [plan, result] = roll_back();
-    assert!(plan.contains("\"after\":\"busybox") && result.contains("has started"), "{plan} {result}");
+    assert!(plan.contains("\"after\":\"busybox") && result.contains("has converged"), "{plan} {result}");
     assert!(roll_back()[0].contains("brings back the version that the last rollback has removed"));
     serving.stop();
 }
@@ -174,14 +210,21 @@ fn dashboard_socket_accepts_changes_with_allow_changes() {
     // Other host names are rejected: anyone can point a DNS name at the user's machine.
     assert_eq!(request_status(&["http://example.com:8080/"]), "403");
     let json = ["-H", "Content-Type: application/json", "-d"];
-    let change = |body: Value| request_status(&[&json[..], &[&body.to_string(), "http://localhost/apply"]].concat());
-    assert_eq!(change(json!({ "id": "web", "action": "scale", "replicas": 2 })), "200");
-    wait_running(node, "web", 2);
-    assert_eq!(change(json!({ "id": "web", "action": "restart" })), "200");
-    assert_eq!(change(json!({ "id": "self", "action": "nowhere" })), "422");
-    assert_eq!(change(json!({ "id": "self", "action": "pause" })), "200");
-    assert_eq!(node.skep(&["node", "ls", "--format", "{{.Availability}}"]).ok(), "Pause");
-    assert_eq!(change(json!({ "id": "none", "action": "scale", "replicas": 2 })), "404");
+    let [_, result] = ["plan", "apply"].map({
+        let mut change = json!({ "id": "self", "action": "pause" });
+        move |path| {
+            let (request, url) = (change.to_string(), format!("http://localhost/{path}"));
+            let (_, body) = curl_request(node, &[&by_socket[..], &json, &[&request, &url]].concat());
+            change["digest"] = serde_json::from_str::<Value>(&body).unwrap()["digest"].clone();
+            body
+        }
+    });
+    assert_eq!(node.skep(&["node", "ls", "--format", "{{.Availability}}"]).ok(), "Pause", "{result}");
+    for (request, status) in
+        [(r#"{"id":"self","action":"nowhere"}"#, "422"), (r#"{"id":"none","action":"restart"}"#, "404")]
+    {
+        assert_eq!(request_status(&[&json[..], &[request, "http://localhost/plan"]].concat()), status);
+    }
     serving.stop();
 }
 
@@ -220,7 +263,7 @@ fn dashboard_serves_volumes_and_their_problems() {
     assert!(volume["Name"] == "data" && volume["Slots"][0] == "db.1" && volume["Size"].is_u64(), "{body}");
     assert_eq!(response["Warnings"], json!([]));
     let [_, result] = plan_and_apply(node, &address, json!({ "id": "db", "action": "roll_back" }));
-    assert!(result.contains("has started"), "{result}");
+    assert!(result.contains("has converged"), "{result}");
     serving.stop();
 }
 

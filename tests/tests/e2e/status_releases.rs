@@ -24,7 +24,7 @@ fn start(lab: &Lab) -> &Node {
 fn deploy(lab: &Lab, stack: &str, home_status: u16, other_status: u16) -> Finished {
     let respond = format!(
         "read -r _ path _; while read -r line && [ $${{#line}} -gt 1 ]; do :; done; status={other_status}; \
-         [ x$$path = x/ ] && status={home_status}; echo served $$status >/proc/1/fd/1; printf \"HTTP/1.0 $$status X\\r\\n\\r\\n\""
+         [ x$$path = x/ ] && status={home_status}; echo served $$status >/proc/1/fd/1; printf \"HTTP/1.0 $$status X\\r\\nLocation: /login\\r\\n\\r\\n\""
     );
     let web = json!({
         "image": "busybox",
@@ -49,17 +49,45 @@ fn release_fails_and_is_undone_if_a_page_that_worked_no_longer_does() {
     let node = start(&lab);
     deploy(&lab, "shop", 200, 200).ok();
     deploy(&lab, "shop", 404, 404)
-        .fails_saying(1, &["the page shop.test/ worked before this release, and now answers with status 404"]);
+        .fails_saying(1, &["the page shop.test/ had status 200 before this release, and now has status 404"]);
     assert_eq!(request(node, "/"), "200");
 }
 
 #[test]
-fn release_may_add_a_login_and_need_not_repair_a_page_that_did_not_work() {
+fn release_need_not_repair_a_page_that_did_not_work_and_may_add_a_login() {
     let lab = Lab::new(1).unwrap();
     start(&lab);
-    for status in [200, 401, 500] {
+    for status in [500, 503, 200, 401] {
         deploy(&lab, "shop", status, 200).ok();
     }
+}
+
+#[test]
+fn release_fails_for_the_page_that_a_redirect_leads_to() {
+    let lab = Lab::new(1).unwrap();
+    start(&lab);
+    deploy(&lab, "shop", 302, 200).ok();
+    deploy(&lab, "shop", 302, 302).fails_saying(1, &["and now redirects without end", "The release was undone"]);
+}
+
+#[test]
+fn release_is_not_undone_while_its_page_stays_broken() {
+    let lab = Lab::new(1).unwrap();
+    let (node, file) = (start(&lab), lab.directory().join("stack.yaml"));
+    let deploy_with = |migration: &str| {
+        let volumes = [format!("{}:/www", lab.directory().join("www").display())];
+        let job = json!({ "image": "busybox", "command": ["sh", "-c", migration], "volumes": volumes, "deploy": { "mode": "replicated-job" } });
+        let routes = json!({ "routes": ["shop.test:80,tls=off"] });
+        let web = json!({ "image": "busybox", "init": true, "command": "httpd -f -h /www", "volumes": volumes, "x-skep": routes });
+        std::fs::write(&file, json!({ "services": { "web": web, "migrate": job } }).to_string()).unwrap();
+        node.skep(&["stack", "deploy", "-c", file.to_str().unwrap(), "shop"])
+    };
+    std::fs::create_dir(lab.directory().join("www")).unwrap();
+    deploy_with("touch /www/index.html").ok();
+    let finished = deploy_with("rm /www/index.html");
+    finished.fails_saying(1, &["now has status 404"]);
+    assert!(!finished.stderr.contains("was undone"), "{finished}");
+    assert!(node.skep(&["status"]).stdout.contains("its rollback failed too"));
 }
 
 #[test]

@@ -94,7 +94,9 @@ impl Engine {
                 }
                 ServiceLog::Notice(_) => None,
             };
-            Some((task_id, logs.filter_map(|log| ready(to_text(log))).collect().await))
+            let mut lines: Vec<String> = logs.filter_map(|log| ready(to_text(log))).collect().await;
+            lines.dedup();
+            Some((task_id, lines))
         };
         let task_ids = problems.iter().map(|problem| problem.task_id.clone()).filter(|id| !id.is_empty());
         let logs = join_all(task_ids.take(LOGS_MAX).map(|id| timeout(LOG_TIMEOUT, read_log(id)))).await;

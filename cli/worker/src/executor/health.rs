@@ -15,11 +15,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
 use skep_base::error::chain_of;
-use skep_cluster::api::{FilesystemUsage, NodeHealth, RouteFailure};
+use skep_cluster::api::{FilesystemUsage, NodeHealth};
 use skep_cluster::executor::{ExecutorError, Finding};
 use skep_cluster::model::Task;
 use skep_cluster::problems::Kind;
-use skep_common::duration::nanoseconds;
 
 use self::requests::RequestTracker;
 use self::tunnels::{Replies, TunnelTracker};
@@ -55,7 +54,6 @@ type Disk = (Option<u64>, FilesystemUsage);
 #[derive(Default)]
 pub(super) struct HealthSampler {
     disks: [Measurement<Option<Disk>>; 3],
-    routes: Measurement<Option<Vec<skep_proxy::RouteFailure>>>,
     pings: Measurement<Replies>,
     tunnels: TunnelTracker,
     outcomes: Measurement<Option<Vec<skep_proxy::Outcomes>>>,
@@ -82,16 +80,14 @@ impl HealthSampler {
             disk.unwrap_or_else(|error| Some(unmeasured_disk(&path, error)))
         }));
         let proxy = Arc::clone(&executor.proxy);
-        let routes = self.routes.take(TIMEOUT, move || proxy.route_failures());
-        let proxy = Arc::clone(&executor.proxy);
         let outcomes = self.outcomes.take(TIMEOUT, move || proxy.outcomes());
         let peers = executor.lock_endpoint_cache().tunnel_peers();
         let (ping_targets, executor) = (self.tunnels.next_targets(peers), Arc::clone(executor));
         let ping_future = self.pings.take(TIMEOUT, move || ping(&executor, &ping_targets));
         let (mounts, current) = (self.mounts.clone(), Arc::clone(&self.current_mount));
         let mount_disks = self.mount_disks.take(TIMEOUT, move || measure_mounts(&mounts, &current));
-        let (disk_measurements, mount_disks, routes, outcomes, ping_replies) =
-            tokio::join!(disk_measurements, mount_disks, routes, outcomes, ping_future);
+        let (disk_measurements, mount_disks, outcomes, ping_replies) =
+            tokio::join!(disk_measurements, mount_disks, outcomes, ping_future);
         let hung_mount =
             |error| vec![unmeasured_disk(&self.current_mount.lock().unwrap_or_else(PoisonError::into_inner), error)];
 
@@ -101,21 +97,14 @@ impl HealthSampler {
             .flatten()
             .chain(mount_disks.unwrap_or_else(hung_mount))
             .filter(|(device, _)| device.is_none_or(|device_number| seen_devices.insert(device_number)));
-        let routes = routes.ok().flatten();
-        let to_api = |failure: skep_proxy::RouteFailure| RouteFailure {
-            route: failure.route,
-            service_id: failure.service_id,
-            duration_ns: nanoseconds(failure.duration),
-            error: failure.error,
-        };
         self.tunnels.record(&ping_replies.unwrap_or_default());
+        let routes_incomplete = !matches!(outcomes, Ok(Some(_)));
         if let Ok(Some(outcomes)) = outcomes {
             self.requests.record(outcomes, Instant::now());
         }
         NodeHealth {
             disks: disk_measurements.map(|(_, usage)| usage).collect(),
-            routes_incomplete: routes.is_none(),
-            failing_routes: routes.into_iter().flatten().map(to_api).collect(),
+            routes_incomplete,
             recent_requests: self.requests.report(),
             ..self.tunnels.report()
         }

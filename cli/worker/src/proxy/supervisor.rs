@@ -8,7 +8,6 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use skep_cluster::executor::NodeNetwork;
-use skep_proxy::RouteFailure;
 use skep_proxy::process::Client;
 use skep_runtime::{Roots, Runtime};
 use tokio::sync::Notify;
@@ -115,22 +114,12 @@ impl Supervisor {
         lock(&self.state).processes.query(Client::metrics).map(ProxyMetrics)
     }
 
-    /// The counts of each route's requests; `None` if the proxy does not say. Blocks.
+    /// The counts of each route's requests; `None` if the proxy does not say. A node that is known to need no proxy has none. Blocks.
     pub(crate) fn outcomes(&self) -> Option<Vec<skep_proxy::Outcomes>> {
-        self.list(Client::outcomes)
-    }
-
-    /// The routes whose backend tasks refuse the proxy's connections; `None` if that is unknown. Blocks.
-    pub(crate) fn route_failures(&self) -> Option<Vec<RouteFailure>> {
-        self.list(Client::route_failures)
-    }
-
-    /// Asks the proxy for a list. It is empty if the node is known to need no proxy.
-    fn list<T>(&self, request: fn(&mut Client) -> io::Result<Vec<T>>) -> Option<Vec<T>> {
         let mut supervisor_state = lock(&self.state);
         match supervisor_state.processes.is_idle() {
             true => supervisor_state.configuration.is_some().then(Vec::new),
-            false => supervisor_state.processes.query(request),
+            false => supervisor_state.processes.query(Client::outcomes),
         }
     }
 

@@ -8,7 +8,7 @@ use super::*;
 use crate::api::OperationPurpose::{Backup, Check, SwarmBackup};
 use crate::api::{
     AlertTarget, BackupPolicy, BackupTarget, DataProblem, OperationPurpose, Release, ReleaseService, ReleaseState,
-    RouteAuthority, RouteCertificate, RouteFailure, VolumeData, VolumeOperation, VolumePhase,
+    RouteAuthority, RouteCertificate, VolumeData, VolumeOperation, VolumePhase,
 };
 use crate::model::{Mount, NodeAvailability, ProxySpec, UpdateConfig, UpdateFailureAction};
 use crate::releases::probe::ProbeOutcome;
@@ -76,7 +76,6 @@ const CASES: &[Case] = &[
     ("proxy swarm", "the proxy is off", |s| { s.route("off"); s.change_cluster(|it| it.spec.proxy = None) }, REMOVE),
     ("proxy b", "port 80", |s| { s.route("off"); s.proxy_error("port 80") }, |s| s.proxy_error("")),
     ("route web.example.com", "refused on port 80", |s| { s.route("off"); s.probe(ProbeOutcome::Refused) }, |s| s.probe(ProbeOutcome::Accepted)),
-    ("route web.example.com", "the proxy on b", |s| { s.route("off"); s.health("b").failing_routes = vec![refusal()] }, HEALTHY),
     ("route web.example.com", "9 of its 9", |s| { s.route("off"); s.fail_requests("b", "web.example.com") }, HEALTHY),
     ("route web.example.com", "no replicas", |s| { s.route("off"); s.change(|it| it.mode = replicated(0, "app").mode, 20); s.fail_requests("b", "web.example.com") }, HEALTHY),
     ("disk b:/data", "/data is 100% full", |s| s.health("b").disks.push(crate::api::FilesystemUsage { path: "/data".into(), used_bytes: 1, ..Default::default() }), HEALTHY),
@@ -159,10 +158,6 @@ fn with_port() -> ServiceSpec {
     let publish_mode = crate::model::PublishMode::Host;
     spec.endpoint.ports.push(crate::model::PortConfig { target_port: 80, publish_mode, ..Default::default() });
     spec
-}
-
-fn refusal() -> RouteFailure {
-    RouteFailure { route: "web.example.com".into(), service_id: "web".into(), ..RouteFailure::default() }
 }
 
 /// A root certificate that expires this many days after the epoch, where the simulation begins.

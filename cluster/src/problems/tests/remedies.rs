@@ -56,7 +56,7 @@ fn release_that_has_run_for_long_is_not_blamed() {
 }
 
 #[test]
-fn task_that_waits_for_a_drained_node_and_the_routes_of_its_stack_are_that_nodes_problem() {
+fn task_that_waits_for_a_drained_node_and_the_failures_in_its_stack_are_that_nodes_problem() {
     let mut swarm = Swarm::new();
     swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
     let mut database = in_shop(placed(replicated(1, "app"), "b"));
@@ -64,11 +64,14 @@ fn task_that_waits_for_a_drained_node_and_the_routes_of_its_stack_are_that_nodes
     swarm.world.add_service("db", database).unwrap();
     let routes = vec!["host=a.test,target=80,tls=off".into()];
     swarm.create(ServiceSpec { routes, ..in_shop(placed(replicated(1, "app"), "a")) }, 10);
+    let mut worker = in_shop(placed(replicated(1, "bad"), "c"));
+    worker.annotations.name = "a-worker".into();
+    swarm.world.add_service("a-worker", worker).unwrap();
     swarm.world.set_availability("b", NodeAvailability::Drain).unwrap();
     swarm.world.cut("b");
-    swarm.run(10);
+    swarm.run(90);
     swarm.fail_requests("a", "a.test");
-    assert_eq!(swarm.listed(), "service-down db, route a.test");
+    assert_eq!(swarm.listed(), "service-down a-worker, service-down db, crash-loop a-worker, route a.test");
     for problem in swarm.evaluate().problems {
         assert_eq!(problem.caused_by_node, "b");
         assert_eq!(problem.remedy, "start b, and run `skep node update --availability active b`");

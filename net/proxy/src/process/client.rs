@@ -11,7 +11,7 @@ use serde::Serialize;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::protocol::{Connection, Frame, Kind, Ports, Status, WAIT_SLICE};
-use crate::{Metrics, RouteFailure, Update};
+use crate::{Metrics, Update};
 
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -76,11 +76,6 @@ impl Client {
         self.fetch(Kind::METRICS)
     }
 
-    /// Asks the proxy process for the routes whose backend tasks all refuse connections. A long list is truncated.
-    pub fn route_failures(&mut self) -> io::Result<Vec<RouteFailure>> {
-        self.fetch(Kind::ROUTE_FAILURES)
-    }
-
     /// Fetches the counts of each route's and each task's requests.
     pub fn outcomes(&mut self) -> io::Result<Vec<crate::Outcomes>> {
         self.fetch(Kind::OUTCOMES)
@@ -100,7 +95,7 @@ impl Client {
     ) -> io::Result<Frame> {
         self.connection.time_left = self.timeout.saturating_mul(timeout_multiplier);
         self.connection.send(frame_kind, body, descriptors)?;
-        let lists_routes = matches!(frame_kind, Kind::METRICS | Kind::ROUTE_FAILURES | Kind::OUTCOMES);
+        let lists_routes = matches!(frame_kind, Kind::METRICS | Kind::OUTCOMES);
         let max_bytes = if lists_routes { MAX_METRICS_BYTES } else { MAX_RESPONSE_BYTES };
         let response = self.connection.receive(max_bytes)?;
         match response.kind {

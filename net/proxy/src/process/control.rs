@@ -22,9 +22,6 @@ use crate::{Proxy, Update};
 /// Limits on reported problems, which keep the response to an update below the client's size limit.
 const MAX_PROBLEMS: usize = 20;
 const MAX_PROBLEM_CHARS: usize = 500;
-/// The maximum number of route failures sent to the agent. It exceeds what a node reports, so that the agent can tell when its report is
-/// incomplete.
-const MAX_ROUTE_FAILURES: usize = 100;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const TOO_NEW: &str = "a part of the configuration needs a newer proxy; upgrade this node";
 
@@ -89,11 +86,6 @@ impl Control {
                 connection.send(Kind::OK, &(), &[])
             }
             Kind::METRICS => connection.send(Kind::OK, &self.proxy.metrics(), &[]),
-            Kind::ROUTE_FAILURES => {
-                let mut failures = self.proxy.route_failures();
-                failures.truncate(MAX_ROUTE_FAILURES);
-                connection.send(Kind::OK, &failures, &[])
-            }
             Kind::OUTCOMES => connection.send(Kind::OK, &self.proxy.outcomes(), &[]),
             Kind(unknown_kind) => connection.send(Kind::ERROR, &format!("unknown control request {unknown_kind}"), &[]),
         }

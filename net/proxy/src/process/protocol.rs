@@ -38,7 +38,6 @@ impl Kind {
     pub(super) const LISTENERS: Self = Self(5);
     pub(super) const RETIRE: Self = Self(6);
     pub(super) const METRICS: Self = Self(7);
-    pub(super) const ROUTE_FAILURES: Self = Self(8);
     pub(super) const OUTCOMES: Self = Self(9);
 }
 

@@ -219,7 +219,7 @@ async fn proxy_upgrades_a_connection_only_if_both_client_and_task_agree() {
 }
 
 #[tokio::test]
-async fn a_route_fails_while_all_its_tasks_refuse_and_recovers_without_traffic() {
+async fn request_fails_only_if_all_tasks_of_its_route_refuse() {
     let routes = [route("a.test", []), Route { target: target("half"), ..route("b.test", []) }];
     let proxy = Fixture::new(routes).await;
     let refusing = TcpSocket::new_v4().unwrap();
@@ -228,13 +228,12 @@ async fn a_route_fails_while_all_its_tasks_refuse_and_recovers_without_traffic()
     proxy.set_tasks("half", &[refusing.local_addr().unwrap(), echo("two").await]);
     check(&proxy.get("b.test", "").await, &["task two"]);
     check(&proxy.get("a.test", "").await, &["502 Bad"]);
-    let wait_for_failures = async |count| {
-        while proxy.proxy.route_failures().len() != count {
-            tokio::time::sleep(Duration::from_millis(50)).await;
+    let failures = |route: &str| proxy.proxy.outcomes().iter().find(|it| it.subject == route).unwrap().failed;
+    soon(async {
+        while failures("a.test") == 0 {
+            tokio::task::yield_now().await;
         }
-    };
-    soon(wait_for_failures(1)).await;
-    check(&format!("{:?}", proxy.proxy.route_failures()), &["a.test", "Connection refused", "!b.test"]);
-    let _listener = refusing.listen(8).unwrap();
-    soon(wait_for_failures(0)).await;
+    })
+    .await;
+    assert_eq!((failures("a.test"), failures("b.test")), (1, 0));
 }

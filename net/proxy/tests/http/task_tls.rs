@@ -116,17 +116,9 @@ async fn proxy_keeps_sticky_session_after_grpc_call_to_http1_backend_fails() {
 }
 
 #[tokio::test]
-async fn proxy_clears_a_route_failure_once_a_tls_task_that_speaks_only_http2_responds() {
+async fn grpc_call_reaches_a_tls_task_that_speaks_only_http2() {
     let ca = authority();
     let proxy = Fixture::new(with_options("protocol=https,target-verify=false")).await;
-    let wait_for_failures = async |count| {
-        while proxy.proxy.route_failures().len() != count {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
-    check(&proxy.get("a.test", "").await, &["502 Bad"]);
-    soon(wait_for_failures(1)).await;
     proxy.set_tasks("web", &[tls_echo_with_alpn(ca.as_ref(), ca.key(), &["h2"]).await]);
-    soon(wait_for_failures(0)).await;
     check(&proxy.get("a.test", "Content-Type: application/grpc\r\n").await, &["task tls"]);
 }
