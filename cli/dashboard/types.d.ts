@@ -158,7 +158,7 @@ type FieldChange = { field: string; before: FieldValue; after: FieldValue };
 type DiffStep = { kind: string; name: string; action: string; changes: FieldChange[]; tasks: string[]; refused: string | null };
 
 /** The request of `/plan` and `/apply`, and their response. */
-type Change = { id: string; action: string; replicas?: number; to?: number; digest?: string };
+type Change = { id: string; action: string; replicas?: number; to?: number; withVolumes?: boolean; digest?: string };
 type Plan = { lines: string[]; steps?: DiffStep[]; warnings?: string[]; failure?: string; digest?: string };
 
 interface Release {

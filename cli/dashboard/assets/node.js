@@ -13,6 +13,11 @@ import { memory, number, processors, size } from "./words.js";
 /** @type {import("./actions.js").Action<SwarmNode>[]} */
 const ACTIONS = [
   ["Drain", (node) => node.availability !== "drain", ({ id, name }) => propose("Drain", name, { id, action: "drain" })],
+  [
+    "Drain and move volumes",
+    (node) => node.availability === "drain" && tasksOn(node.id).length > 0,
+    ({ id, name }) => propose("Drain and move volumes", name, { id, action: "drain", withVolumes: true }),
+  ],
   ["Pause", (node) => node.availability === "active", ({ id, name }) => propose("Pause", name, { id, action: "pause" })],
   ["Activate", (node) => node.availability !== "active", ({ id, name }) => propose("Activate", name, { id, action: "activate" })],
 ];

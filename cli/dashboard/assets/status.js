@@ -1,5 +1,5 @@
 // The leader's problems and service states, and their colours. The page does not decide what is a problem.
-import { isAlive, isLost } from "./feed.js";
+import { isAlive, isLost, tasksOn } from "./feed.js";
 import { poll } from "./http.js";
 import { many } from "./words.js";
 
@@ -98,6 +98,7 @@ export function stackState(name, services) {
 /** @param {SwarmNode} node @returns {State} */
 export function nodeState({ id, state, availability }) {
   if (state !== "ready") return ["bad", state];
+  if (availability === "drain" && tasksOn(id).length) return ["warn", "draining"];
   const label = { drain: "drained", pause: "paused" }[availability];
   return withProblems(label ? ["idle", label] : ["good", state], nodeProblems(id));
 }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::error::chain_of;
-use skep_engine::nodes::NodeChange;
+use skep_engine::nodes::{DrainMode, NodeChange};
 use skep_engine::services::Step;
 use skep_engine::services::edit::Edit;
 use skep_engine::services::image::Pinning;
@@ -60,12 +60,19 @@ struct Change {
 #[derive(Deserialize)]
 #[serde(tag = "action", rename_all = "snake_case")]
 enum Action {
-    Scale { replicas: u64 },
+    Scale {
+        replicas: u64,
+    },
     Restart,
     Promote,
     RollBack,
-    RollBackStack { to: Option<u64> },
-    Drain,
+    RollBackStack {
+        to: Option<u64>,
+    },
+    Drain {
+        #[serde(default, rename = "withVolumes")]
+        with_volumes: bool,
+    },
     Pause,
     Activate,
 }
@@ -83,11 +90,11 @@ async fn run(
     Ok(Json(result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the change did not complete")))?))
 }
 
-/// The digest covers the values that the page does not get.
+/// A plan shows the values that change, as `--plan` does. Whoever may make a change can read them anyway.
 fn encode_plan(lines: &[String], plan: &Plan) -> Value {
     let content = json!([lines, plan.steps.iter().map(|step| (&step.name, &step.changes)).collect::<Vec<_>>()]);
     let digest = URL_SAFE_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, content.to_string().as_bytes()));
-    json!({ "lines": lines, "steps": encode_steps(plan, Visibility::Hidden), "warnings": plan.warnings, "digest": digest })
+    json!({ "lines": lines, "steps": encode_steps(plan, Visibility::Revealed), "warnings": plan.warnings, "digest": digest })
 }
 
 impl Change {
@@ -126,7 +133,7 @@ impl Change {
                 let image = container.and_then(|container| container.image).unwrap_or_default();
                 (format!("The remaining tasks get the canary's version, with the image {image}."), Plan::default())
             }
-            Action::Drain => return Ok((swarm.plan_drain(id).await?, Plan::default())),
+            Action::Drain { with_volumes } => return Ok((swarm.plan_drain(id, with_volumes).await?, Plan::default())),
             Action::Pause => {
                 ("Its tasks keep running. No task starts there, not even after a failure.".to_owned(), Plan::default())
             }
@@ -146,12 +153,12 @@ impl Change {
                 "nothing was changed, because the plan is out of date: close this, and plan again",
             ));
         }
+        let moves_volumes = matches!(self.action, Action::Drain { with_volumes: true });
+        let drain_mode = if moves_volumes { DrainMode::MoveVolumes } else { DrainMode::Keep };
         let set_availability = async |availability: &str| {
-            let change = NodeChange { availability: Some(availability.to_owned()), ..NodeChange::default() };
-            swarm
-                .change_node(id, &change)
-                .await
-                .map(|()| json!({ "lines": [format!("Done: its availability is {availability}.")] }))
+            let change =
+                NodeChange { availability: Some(availability.to_owned()), drain_mode, ..NodeChange::default() };
+            swarm.change_node(id, &change).await.map(|()| json!({ "lines": ["Done."] }))
         };
         let changed = match self.action {
             Action::Scale { .. } | Action::Restart => {
@@ -165,7 +172,7 @@ impl Change {
                 let started = swarm.release_stack(plan, DeployStack::default(), &options, &pull()?, &mut drop).await?;
                 return await_result(outcome::of_release(&swarm, started.release), started.deployed.warnings).await;
             }
-            Action::Drain => {
+            Action::Drain { .. } => {
                 let (watch, result) = (swarm.watch_drain(id).await?, set_availability("drain").await?);
                 return swarm.wait_for_drain(watch, Some(RESULT_TIMEOUT), &mut |_| {}).await.map(|()| result);
             }

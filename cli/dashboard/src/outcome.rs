@@ -16,6 +16,17 @@ pub(crate) async fn of_service(swarm: &Swarm, id: String) -> Result<String> {
     let (ids, mut stalled_count) = ([id], 0);
     loop {
         sleep(POLL_INTERVAL).await;
+        // A cron job has converged as soon as it has its schedule, so its newest run decides.
+        if let Some(status) = swarm.service(&ids[0]).await?.job_status.filter(|it| it.next_execution.is_some()) {
+            let run = status.runs.into_iter().flatten().find(|run| run.iteration == Some(status.job_iteration.index));
+            match run.filter(|run| run.ended_at.is_some()) {
+                Some(run) if run.state == "complete" => return Ok("Done: the run has completed.".to_owned()),
+                Some(run) => {
+                    return Err(Error::conflict(format!("the run is {}: {}", run.state, run.err.unwrap_or_default())));
+                }
+                None => continue,
+            }
+        }
         let check = swarm.check_services(&ids, None).await?.pop().unwrap_or_default();
         let (outcome, cause) = (check.outcome(), check.detail.unwrap_or_default().cause);
         stalled_count += usize::from(outcome == ServiceOutcome::Stalled);

@@ -96,10 +96,14 @@ impl Task {
         if self.status.running_at_ns == 0 { 0 } else { self.applied_at_ns().saturating_sub(self.status.running_at_ns) }
     }
 
-    /// Those of `slot_tasks` that have this task's spec and job run, oldest first.
+    /// Those of `slot_tasks` that have this task's spec and job run, oldest first. A spec that returns after another one begins anew,
+    /// because what made it fail may have been repaired meanwhile.
     pub(crate) fn attempts<'a>(&self, slot_tasks: &[&'a Self]) -> impl Iterator<Item = &'a Self> {
         let is_same_work = |other: &&Self| other.job_iteration == self.job_iteration && other.has_spec_of(self);
-        slot_tasks.iter().copied().filter(is_same_work).sorted_by_key(|other| other.creation_order_key())
+        let earlier = slot_tasks.iter().filter(|other| other.creation_order_key() < self.creation_order_key());
+        let last_other_spec = earlier.filter(|other| !other.has_spec_of(self)).map(|it| it.creation_order_key()).max();
+        let attempts = slot_tasks.iter().copied().filter(|other| Some(other.creation_order_key()) > last_other_spec);
+        attempts.filter(is_same_work).sorted_by_key(|other| other.creation_order_key())
     }
 
     /// Comparing specs is slow, and most slots have only one task.

@@ -9,6 +9,7 @@ use super::remedy::Remedy;
 use super::services::Summary;
 use crate::api::Problem;
 use crate::model::{Node, Service, ServiceId, Task};
+use crate::store::View;
 use crate::store::releases::STACK_LABEL;
 
 /// The most characters in a cause, a remedy or a name.
@@ -76,7 +77,7 @@ impl<'a> Object<'a> {
 
     /// Names the task whose log shows the cause. One that has never started has no log.
     pub(super) fn with_log_of(self, task: Option<&'a Task>) -> Self {
-        let task = task.filter(|task| task.status.running_at_ns != 0 || task.status.container.is_some());
+        let task = task.filter(|task| task.has_started());
         Self { task_id: task.map_or("", |task| &task.id), ..self }
     }
 
@@ -120,20 +121,22 @@ impl Evaluation {
         self.collected.contains_key(&(kind, object_id.to_owned()))
     }
 
-    /// The services of a stack depend on each other. So while one of them waits for a node, the failures of the others' programs and
-    /// requests are that node's problem too.
-    pub(super) fn blame_absent_nodes(&mut self) {
-        let waits = |it: &&Problem| {
-            it.kind == Kind::ServiceDown.name() && !it.stack.is_empty() && !it.caused_by_node.is_empty()
+    /// The services of a stack depend on each other, and most on those that have its data. So while one waits for a node, or one with data
+    /// is down, that explains the failures of the others' programs and requests.
+    pub(super) fn blame_outages(&mut self, view: &View) {
+        let has_data = |problem: &Problem| {
+            view.services().get(problem.service_id.as_str()).is_some_and(|it| it.has_volume_affinity())
         };
-        let outages =
-            BTreeMap::from_iter(self.collected.values().filter(waits).map(|it| (it.stack.clone(), it.clone())));
+        let outages = self.collected.values().filter(|it| it.kind == Kind::ServiceDown.name() && !it.stack.is_empty());
+        let mut outages = Vec::from_iter(outages.filter(|it| !it.caused_by_node.is_empty() || has_data(it)).cloned());
+        outages.sort_by_key(|outage| (outage.caused_by_node.is_empty(), outage.since_ns));
         let is_failure =
             |(kind, _): &(Kind, String)| ![Kind::OutOfMemory, Kind::UpdateFailed, Kind::ReleaseFailed].contains(kind);
         for (_, problem) in self.collected.iter_mut().filter(|(key, it)| is_failure(key) && !it.task_id.is_empty()) {
-            let Some(outage) = outages.get(&problem.stack) else { continue };
-            problem.cause = one_line(&format!("{}; {} waits for its node", problem.cause, outage.object));
-            (problem.remedy, problem.rollback_to) = (outage.remedy.clone(), None);
+            let outage = outages.iter().find(|outage| outage.stack == problem.stack);
+            let Some(outage) = outage.filter(|outage| outage.service_id != problem.service_id) else { continue };
+            problem.cause = one_line(&format!("{}; {} is down", problem.cause, outage.object));
+            (problem.remedy, problem.rollback_to) = (outage.remedy.clone(), outage.rollback_to);
             problem.caused_by_node.clone_from(&outage.caused_by_node);
         }
     }

@@ -86,7 +86,7 @@ pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluatio
     backups::check(context, &mut evaluation);
     // The route check uses the service states computed above.
     routes::check(context, &mut evaluation);
-    evaluation.blame_absent_nodes();
+    evaluation.blame_outages(view);
     certificates::check(context, &mut evaluation);
     check_alert_targets(context, &mut evaluation);
     check_full_reports(context, &mut evaluation);

@@ -131,7 +131,7 @@ impl<'a> Subject<'a> {
 
     /// Where the user finds why tasks fail.
     pub(super) fn diagnosis(&self) -> String {
-        let has_log = self.failed_task().is_some_and(|task| task.status.running_at_ns != 0);
+        let has_log = self.failed_task().is_some_and(Task::has_started);
         let command = if has_log { "logs" } else { "ps --no-trunc" };
         format!("remove the cause that `skep service {command} {}` shows", self.service.name())
     }

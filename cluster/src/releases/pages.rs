@@ -21,6 +21,9 @@ use crate::store::View;
 /// The release starts only after these requests, so a version that hangs must not hold it for long.
 const TIMEOUT_BEFORE: Duration = Duration::from_secs(2);
 const TIMEOUT_AFTER: Duration = Duration::from_secs(10);
+/// Stands for the status of a page that has not answered within [`TIMEOUT_BEFORE`].
+const SLOW: u16 = 0;
+const TIMES_OUT: &str = "times out";
 const PARALLELISM: usize = 16;
 const REDIRECTS_MAX: usize = 5;
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -32,8 +35,8 @@ struct Page<'a> {
     /// The path as the task gets it.
     path: String,
     scheme: &'static str,
-    /// Whether the service has all of the host's pages, under the paths that clients use. Only then can a redirect be followed.
-    has_whole_host: bool,
+    /// The prefixes of the paths that the task does not get as clients send them. A redirect to one is not followed.
+    foreign_paths: Vec<String>,
     service: &'a Service,
     task: &'a Task,
     port: u16,
@@ -47,7 +50,8 @@ impl Page<'_> {
     /// The path of a location on the page's host.
     fn path_of<'l>(&self, location: &'l str) -> Option<&'l str> {
         let path = location.strip_prefix(&format!("{}://{}", self.scheme, self.host)).unwrap_or(location);
-        Some(path).filter(|it| self.has_whole_host && it.starts_with('/') && !it.starts_with("//") && !it.contains(' '))
+        let is_own = path.starts_with(&self.path) && !self.foreign_paths.iter().any(|prefix| path.starts_with(prefix));
+        Some(path).filter(|_| is_own && !path.starts_with("//") && !path.contains(' '))
     }
 }
 
@@ -58,8 +62,9 @@ type Answer = Result<u16, &'static str>;
 fn has_broken(before: u16, after: Answer) -> bool {
     match after {
         Ok(..400 | 401 | 410 | 429) => false,
-        Ok(400..500) => before < 400,
-        Ok(500..) | Err(_) => true,
+        Ok(400..500) => (100..400).contains(&before),
+        Ok(500..) => true,
+        Err(_) => before != SLOW,
     }
 }
 
@@ -76,7 +81,9 @@ impl<'a> Pages<'a> {
     /// The status of each page that has one below 500 now.
     pub(crate) async fn list_working(&self) -> BTreeMap<String, u32> {
         let answers = self.request_all(|_| true, TIMEOUT_BEFORE).await.into_iter();
-        answers.filter_map(|(page, answer)| Some((page.url(), answer?.ok().filter(|it| *it < 500)?.into()))).collect()
+        let status_of =
+            |answer: Answer| if answer == Err(TIMES_OUT) { Some(SLOW) } else { answer.ok().filter(|it| *it < 500) };
+        answers.filter_map(|(page, answer)| Some((page.url(), status_of(answer?)?.into()))).collect()
     }
 
     /// Is stalled if one of the pages that had these statuses has broken.
@@ -85,13 +92,14 @@ impl<'a> Pages<'a> {
         let failure = answers.find_map(|(page, answer)| {
             let (url, answer) = (page.url(), answer?);
             let before = u16::try_from(*statuses.get(&url)?).ok().filter(|before| has_broken(*before, answer))?;
+            let before = if before == SLOW { "was slow".to_owned() } else { format!("had status {before}") };
             let fault = answer.map_or_else(str::to_owned, |status| format!("has status {status}"));
             Some(ReleaseFailure {
                 kind: ReleaseFailureKind::RouteRefused.into(),
                 service: page.service.name().to_owned(),
                 service_id: page.service.id.to_string(),
                 task_id: page.task.id.to_string(),
-                cause: format!("the page {url} had status {before} before this release, and now {fault}"),
+                cause: format!("the page {url} {before} before this release, and now {fault}"),
             })
         });
         let outcome = if failure.is_some() { ServiceOutcome::Stalled } else { ServiceOutcome::Converged };
@@ -129,10 +137,18 @@ impl<'a> Pages<'a> {
         let task = tasks.max_by_key(|task| task.created_at_version)?;
         let port = serving_port(service, task, target.port.into())?.try_into().ok()?;
         let scheme = if route.matcher.schemes == Schemes::Http { "http" } else { "https" };
-        let mut routes = self.routes.services.iter().flat_map(|service| &service.routes);
-        let is_split =
-            routes.any(|other| other.matcher.host == route.matcher.host && other.matcher.path != PathMatch::Any);
-        Some(Page { host: host.clone(), path: path.to_owned(), scheme, has_whole_host: !is_split, service, task, port })
+        let routes = self.routes.services.iter().flat_map(|service| &service.routes);
+        let inner_paths = routes.filter(|other| other.matcher.host == route.matcher.host).filter_map(|other| {
+            match &other.matcher.path {
+                PathMatch::Segments(it) | PathMatch::Prefix(it) | PathMatch::Exact(it) => {
+                    (it.len() > path.len()).then(|| it.clone())
+                }
+                PathMatch::Regex(_) => Some(String::new()),
+                PathMatch::Any => None,
+            }
+        });
+        let foreign_paths = inner_paths.chain(is_stripped.then(String::new)).collect();
+        Some(Page { host: host.clone(), path: path.to_owned(), scheme, foreign_paths, service, task, port })
     }
 
     /// Requests a page, and follows its redirects. `None` if the task's node cannot be asked.
@@ -176,7 +192,7 @@ impl<'a> Pages<'a> {
             }
             Some((Err("gets no HTTP response"), None))
         };
-        self.clock.timeout(timeout, read_head).await.unwrap_or(Some((Err("times out"), None)))
+        self.clock.timeout(timeout, read_head).await.unwrap_or(Some((Err(TIMES_OUT), None)))
     }
 }
 
@@ -196,13 +212,15 @@ mod tests {
 
     #[test]
     fn page_has_broken_if_its_status_is_of_a_worse_class_and_no_decision() {
-        for (before, after) in [(200, Ok(400)), (302, Ok(403)), (200, Ok(404)), (404, Ok(500)), (401, Err("times out"))]
+        for (before, after) in
+            [(200, Ok(400)), (302, Ok(403)), (200, Ok(404)), (404, Ok(500)), (SLOW, Ok(500)), (401, Err("times out"))]
         {
             assert!(has_broken(before, after), "{before} {after:?}");
         }
         for (before, after) in [(200, 302), (200, 401), (200, 410), (200, 429), (404, 404), (401, 403), (404, 200)] {
             assert!(!has_broken(before, Ok(after)), "{before} {after}");
         }
+        assert!(!has_broken(SLOW, Err(TIMES_OUT)));
     }
 
     #[test]

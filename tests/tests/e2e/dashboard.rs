@@ -156,10 +156,13 @@ fn result_of_a_change_says_why_it_has_failed_or_makes_no_progress() {
     let node = lab.node(1);
     let run = |line: &str| node.skep(&Vec::from_iter(line.split(' '))).ok();
     run("service create -d --name job --mode replicated-job --restart-condition none busybox false");
+    run("service create -d --name cron --mode cron --schedule @yearly --restart-condition none busybox false");
     run("service create -q --name single --replicas-max-per-node 1 --init busybox sleep 1000");
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
-    let [_, result] = plan_and_apply(node, &address, json!({ "id": "job", "action": "restart" }));
-    assert!(result.contains("has failed") && result.contains("exit (1)"), "{result}");
+    for id in ["job", "cron"] {
+        let [_, result] = plan_and_apply(node, &address, json!({ "id": id, "action": "restart" }));
+        assert!(result.contains("\"failure\":") && result.contains("exit (1)"), "{result}");
+    }
     let [_, result] = plan_and_apply(node, &address, json!({ "id": "single", "action": "scale", "replicas": 2 }));
     assert!(result.contains("makes no progress: no suitable node"), "{result}");
     serving.stop();
@@ -185,12 +188,18 @@ fn plan_and_result_of_a_drain_name_the_task_that_stays() {
     let lab = Lab::new(2).unwrap();
     swarm::form(&lab, 1);
     let node = lab.node(1);
-    let create = "service create -q --name db --init --constraint node.role==worker --mount src=data,dst=/data busybox sleep 1000";
-    node.skep(&Vec::from_iter(create.split(' '))).ok();
+    let create = "service create -q --name db --init --mount src=data,dst=/data busybox sleep 1000";
+    for line in ["node update --availability pause node1", create, "node update --availability active node1"] {
+        node.skep(&Vec::from_iter(line.split(' '))).ok();
+    }
     node.skep(&["service", "exec", "db", "touch", "/data/row"]).ok();
     let (serving, address) = serve(node, &["--listen", "tcp://127.0.0.1:0", "--allow-changes"]);
     let [plan, result] = plan_and_apply(node, &address, json!({ "id": "node2", "action": "drain" }));
     assert!(plan.contains("db.1 stays") && result.contains("db.1: stays on its drained node"), "{plan} {result}");
+    let [plan, result] =
+        plan_and_apply(node, &address, json!({ "id": "node2", "action": "drain", "withVolumes": true }));
+    assert!(plan.contains("with its volumes") && result.contains("Done"), "{plan} {result}");
+    assert_eq!(node.skep(&["service", "exec", "db", "ls", "/data"]).ok(), "row");
     serving.stop();
 }
 

@@ -85,8 +85,8 @@ fn release_is_not_undone_while_its_page_stays_broken() {
     std::fs::create_dir(lab.directory().join("www")).unwrap();
     deploy_with("touch /www/index.html").ok();
     let finished = deploy_with("rm /www/index.html");
-    finished.fails_saying(1, &["now has status 404"]);
     assert!(!finished.stderr.contains("was undone"), "{finished}");
+    finished.fails_saying(1, &["now has status 404"]);
     assert!(node.skep(&["status"]).stdout.contains("its rollback failed too"));
 }
 

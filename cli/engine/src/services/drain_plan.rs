@@ -11,7 +11,7 @@ impl Swarm {
     ///
     /// # Errors
     /// [`crate::ErrorKind::NotFound`] if there is no such node.
-    pub async fn plan_drain(&self, node: &str) -> Result<Vec<String>> {
+    pub async fn plan_drain(&self, node: &str, moves_volumes: bool) -> Result<Vec<String>> {
         let (node_id, client) = (self.node(node).await?.id, self.client());
         let services = client.list_services(ListServicesRequest::default()).await?.services;
         let services = Vec::from_iter(services.into_iter().map(Service::from));
@@ -23,8 +23,8 @@ impl Swarm {
             let Some(service) = services.iter().find(|service| service.id == task.service_id) else { continue };
             let has_data = service.has_volume_affinity() && service.volume_nodes.contains_key(&task.slot);
             let fate = match service.spec.mode {
-                Mode::Replicated(_) if has_data && !service.spec.move_volumes_on_drain => {
-                    "stays if its volumes have files, because a drain does not move those"
+                Mode::Replicated(_) if has_data && !moves_volumes && !service.spec.move_volumes_on_drain => {
+                    "stays if its volumes have files, because this drain does not move volumes"
                 }
                 Mode::Replicated(_) if !other_nodes.iter().any(task.spec.constraint_filter()) => {
                     "stays, because no other node can run it"

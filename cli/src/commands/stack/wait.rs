@@ -289,6 +289,10 @@ fn describe_aftermath(release: &Release) -> String {
         (ReleaseState::RolledBack, last_good) => {
             format!("The release was undone. The last good release is {last_good}.")
         }
+        _ if release.rollback_failure.as_ref().is_some_and(|it| it.kind() == ReleaseFailureKind::RouteRefused) => {
+            "The previous services run again, and the route still fails. A rollback does not undo what a job has done to the data."
+                .to_owned()
+        }
         (ReleaseState::RollingBack, _) => format!("The rollback continues: see `skep stack history {stack}`."),
         (ReleaseState::Superseded, _) => {
             format!("A later release has superseded it: see `skep stack history {stack}`.")

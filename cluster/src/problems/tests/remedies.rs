@@ -49,6 +49,22 @@ fn remedy_for_a_service_of_a_stack_names_a_good_release() {
 }
 
 #[test]
+fn database_that_is_down_explains_the_failing_requests_of_its_stack() {
+    let mut swarm = Swarm::new();
+    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    let mut database = in_shop(replicated(1, "bad"));
+    database.annotations.name = "db".into();
+    let mount = crate::model::Mount { source: "data".into(), target: "/data".into(), ..Default::default() };
+    database.task.container.mounts.push(mount);
+    swarm.world.add_service("db", database).unwrap();
+    let routes = vec!["host=a.test,target=80,tls=off".into()];
+    swarm.create(ServiceSpec { routes, ..in_shop(replicated(1, "app")) }, 90);
+    swarm.fail_requests("a", "a.test");
+    let [outage, route] = &merge(swarm.evaluate().problems)[..] else { panic!("{}", swarm.listed()) };
+    assert!(route.cause.ends_with("; db is down") && route.remedy == outage.remedy, "{route:?}");
+}
+
+#[test]
 fn release_that_has_run_for_long_is_not_blamed() {
     let swarm = failing_after(&[(ReleaseState::Succeeded, 1, 0), (ReleaseState::Succeeded, 2, 0)]);
     swarm.world.pass(3600 * SECOND);

@@ -85,6 +85,21 @@ fn crash_loop_problem_counts_slow_crashes_beyond_task_history_limit() {
 }
 
 #[test]
+fn version_that_has_kept_failing_gets_a_new_chance_after_a_rollback() {
+    let (mut swarm, mut spec) = (Swarm::new(), replicated(1, "app"));
+    spec.update = Some(UpdateConfig { parallelism: 1, order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
+    swarm.create(spec, 20);
+    swarm.change(image("new"), 30);
+    for _ in 0..3 {
+        swarm.crash(false);
+        swarm.run(35);
+    }
+    swarm.change(image("app"), 30);
+    swarm.change(image("new"), 0);
+    swarm.run_expecting(30, "");
+}
+
+#[test]
 fn a_failed_cron_job_stays_failed_during_its_next_runs() {
     let mut swarm = Swarm::new();
     swarm.create(cron("bad"), 70);
