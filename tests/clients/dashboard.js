@@ -86,7 +86,7 @@ async function outage() {
   await page.evaluate(() => (location.hash = "#/services/web/logs"));
   await seen("line 30 ");
   console.log("following");
-  await seen("Interrupted, retrying");
+  await seen("not up to date");
   console.log("interrupted");
   await seen(`line ${(await numbers()).length + 50} `, "Following");
   await page.waitForSelector(".log .notices:empty");

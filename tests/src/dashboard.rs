@@ -21,7 +21,7 @@ impl Feed {
         let (authority, query) = address.trim_start_matches("http://").split_once('/').context("no path")?;
         let (url, authority) = (format!("ws://{authority}/feed{query}"), authority.to_owned());
         let stream = node.namespace.inside(move || Ok(TcpStream::connect(authority)?))?;
-        stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+        stream.set_read_timeout(Some(crate::slow(Duration::from_secs(120))))?;
         Ok(Self(tungstenite::client(url, stream)?.0))
     }
 

@@ -121,6 +121,9 @@ fn check_backups(context: Context<'_>, health: &BackupHealth, evaluation: &mut E
         _ if !backup_operation.has_ended() => (Kind::BackupOverdue, affected_object, command),
         OperationPurpose::Check => (Kind::BackupCheck, repository, format!("`skep backup check {target}`")),
         OperationPurpose::Prune => (Kind::BackupCheck, repository, format!("`skep backup prune {target}`")),
+        OperationPurpose::Verify if !backup_operation.is_recurring() => {
+            (Kind::BackupCheck, affected_object, "the same `skep backup verify` again".to_owned())
+        }
         OperationPurpose::Verify => {
             (Kind::BackupCheck, affected_object, format!("`skep backup verify --target {target} {volume}`"))
         }

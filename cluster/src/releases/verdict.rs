@@ -396,6 +396,12 @@ impl<'a> Judge<'a> {
             let is_late = self.has_elapsed(since_ns, IN_PLACE_REPORT_NS);
             return Finding::new(if is_late { ServiceOutcome::Stalled } else { ServiceOutcome::Working }, cause, None);
         }
+        // The service has returned to the spec of this ended task, and the slot's next attempt has yet to be created.
+        let has_replaced_it =
+            |other: &&Task| other.creation_order_key() > task.creation_order_key() && other.spec != task.spec;
+        if !task.is_desired_to_run() && self.slot_tasks(task).iter().any(has_replaced_it) {
+            return Finding::new(ServiceOutcome::Working, "replacing tasks", None);
+        }
         let mut failed_tasks = Vec::from_iter(task.attempts(self.slot_tasks(task)).filter(|it| exited_by_itself(it)));
         if failed_tasks.last().is_some_and(|last_run| last_run.has_done_its_work()) {
             // Its next run is under way.

@@ -76,8 +76,8 @@ fn protocol(directory: &Path) -> BTreeMap<String, Option<String>> {
 fn swarm_protocol_stays_wire_compatible_with_the_previous_release() {
     let now = protocol(&Path::new(env!("CARGO_MANIFEST_DIR")).join("proto"));
     let mut released = protocol(&fixture("previous"));
-    // Only peers that are refused now have used these.
-    let unused = ["VolumeSurvey.", "ListBackupsResponse.", "VolumeControl/ListBackups"];
+    // Only peers that are refused now have used these, or only a field that is reserved now has held them.
+    let unused = ["VolumeSurvey.", "ListBackupsResponse.", "VolumeControl/ListBackups", "RouteFailure."];
     released.retain(|name, _| !unused.iter().any(|prefix| name.starts_with(prefix)));
     assert!(released.len() > 1000);
     for (name, kind) in released {
