@@ -124,17 +124,17 @@ impl<'a> Failures<'a> {
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]
         let (cause, flag, key) = match task.spec.resources.limits.memory_bytes {
-            0 => (format!("a task's process was killed because {node} ran out of memory"), "reserve", "reservations"),
+            0 => (format!("a task's process was killed because {node} ran out of memory"), "--reserve-memory", "reservations"),
             limit_bytes => {
                 let limit = binary_size(limit_bytes as f64);
-                (format!("a task on {node} ran out of memory, with a limit of {limit}"), "limit", "limits")
+                (format!("a task on {node} ran out of memory, with a limit of {limit}"), "--limit-memory", "limits")
             }
         };
         let remedy = match context.view.latest_release(stack_of(service)) {
             Some(release) => {
                 format!("set deploy.resources.{key}.memory higher than in release {}, and deploy again", release.number)
             }
-            None => format!("give it more memory with `skep service update --{flag}-memory SIZE {name}`"),
+            None => format!("give it more memory with `skep service update {flag} SIZE {name}`"),
         };
         let object = Object::service(service).with_log_of(Some(task));
         evaluation.add(Kind::OutOfMemory, object, cause, remedy).since_ns = killed_ns;

@@ -20,7 +20,7 @@ const CHAINS: [&[Kind]; 2] = [
         OutOfMemory,
         ReleaseFailed,
     ],
-    &[Tunnel, Proxy, NodeNetwork],
+    &[Tunnel, NodeNetwork],
 ];
 
 /// The kinds that explain the others of their chain, the most specific first.

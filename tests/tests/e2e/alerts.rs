@@ -167,7 +167,7 @@ fn alert_settings_are_stored_and_invalid_values_are_rejected() {
         ("target create x --url-secret none", "not found"),
         ("target create x --url-secret ops-url --format teams", "slack"),
         ("target create x --url-secret ops-url --heartbeat 0s", "from 1s"),
-        ("target create x --url-secret ops-url --heartbeat 1m --format slack", "either"),
+        ("target create x --url-secret ops-url --heartbeat 1m --format slack", "use --heartbeat without --format"),
         ("test none", "not found"),
         ("silence", "--all"),
         ("silence --stack=", "--all"),

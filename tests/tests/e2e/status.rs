@@ -65,7 +65,7 @@ fn status_lists_failed_job_and_wrong_route_port_until_corrected() {
     deploy_job(&lab, "false").fails(1);
     wait_problems(node, &["job-failed shop_migrate", "route web.internal"]);
     let table = remote.skep(lab.node(2), &["status"]);
-    for expected in ["SINCE", "non-zero exit (1)", "refused on port 81", "`skep service logs shop_migrate`"] {
+    for expected in ["SINCE", "non-zero exit (1)", "refused on port 81", "what has failed in release 1"] {
         assert!(table.code == 1 && table.stdout.contains(expected), "{expected}: {table}");
     }
     let job: Value =
