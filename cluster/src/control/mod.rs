@@ -113,6 +113,8 @@ pub(crate) struct ControlService {
     /// The DNS client for ACME challenges; `None` if the executor does not support DNS-01.
     dns: Option<Arc<dyn DnsClient>>,
     logs: LogBroker,
+    /// Whether releases connect to the ports of tasks; false in tests, whose tasks have no sockets.
+    probes_routes: bool,
     usage_hub: UsageHub,
     timing: Timing,
     env: AgentEnv,
@@ -151,6 +153,7 @@ impl ControlService {
             webhooks: None,
             dns: None,
             logs,
+            probes_routes: false,
             usage_hub: UsageHub::default(),
             timing,
             env,
@@ -172,6 +175,10 @@ impl ControlService {
     /// Sets the transport that is used to reach backup repositories.
     pub(crate) fn with_volume_steps(self, transport: Arc<dyn StepTransport>) -> Self {
         Self { volume_steps: Some(transport), ..self }
+    }
+
+    pub(crate) fn with_route_probes(self) -> Self {
+        Self { probes_routes: true, ..self }
     }
 
     pub(crate) fn with_inventory(self, inventory: SharedInventory) -> Self {

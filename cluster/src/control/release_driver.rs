@@ -32,7 +32,6 @@ pub(crate) struct ReleaseDriver {
     control: ControlService,
     /// The instant from which this driver's monotonic timestamps are measured.
     epoch: Instant,
-    probes_routes: bool,
     /// The monitors of active releases, by release ID.
     monitors: BTreeMap<String, Monitor>,
     /// When to delete the history of each removed stack, by the ID of its latest release.
@@ -44,7 +43,6 @@ impl ControlService {
         ReleaseDriver {
             control: self.clone(),
             epoch: self.env.clock.instant(),
-            probes_routes: false,
             monitors: BTreeMap::new(),
             removals: BTreeMap::new(),
         }
@@ -65,7 +63,6 @@ impl ControlService {
 impl ReleaseDriver {
     /// Runs until the leader's term ends.
     pub(crate) async fn run(mut self) {
-        self.probes_routes = true;
         self.control.stop.clone().run_until_cancelled(self.run_passes()).await;
     }
 
@@ -111,8 +108,8 @@ impl ReleaseDriver {
         for release in Vec::from_iter(view.latest_releases()) {
             if is_active(release) {
                 let existing_monitor = release_monitors.remove(&release.id).filter(|monitor| monitor.is_for(release));
-                let mut monitor =
-                    existing_monitor.unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.probes_routes));
+                let mut monitor = existing_monitor
+                    .unwrap_or_else(|| Monitor::new(release, self.now_ns(), self.control.probes_routes));
                 errors.extend(self.advance(release, &mut monitor).await.err());
                 self.monitors.insert(release.id.clone(), monitor);
             } else if history::is_stack_removed(&view, release) && !history::awaits_first_success(release) {

@@ -108,7 +108,8 @@ impl ControlService {
 
     /// A release that changes nothing cannot break a page, and a rollback must not fail for one that only the newer version has.
     async fn list_working_pages(&self, view: &View, request: &StartReleaseRequest) -> BTreeMap<String, u32> {
-        if request.changes.is_empty() || request.options.as_ref().is_some_and(|options| options.rollback_to != 0) {
+        let is_rollback = request.options.as_ref().is_some_and(|options| options.rollback_to != 0);
+        if request.changes.is_empty() || is_rollback || !self.probes_routes {
             return BTreeMap::new();
         }
         let (clock, routes) = (self.env.clock.as_ref(), &self.route_resolver().resolve(view));

@@ -602,6 +602,7 @@ fn start_reconcilers(
     .with_volume_steps(volume_steps.clone())
     .with_inventory(inventory.clone())
     .with_images(image_broker.clone())
+    .with_route_probes()
     .with_dns_client(deps.outside.executor.dns_client())
     .with_webhooks(deps.outside.executor.webhook_sender())
     .with_usage_watchers(dispatcher.usage_watchers());

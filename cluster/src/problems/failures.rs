@@ -124,7 +124,11 @@ impl<'a> Failures<'a> {
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]
         let (cause, flag, key) = match task.spec.resources.limits.memory_bytes {
-            0 => (format!("a task's process was killed because {node} ran out of memory"), "--reserve-memory", "reservations"),
+            0 => (
+                format!("a task's process was killed because {node} ran out of memory"),
+                "--reserve-memory",
+                "reservations",
+            ),
             limit_bytes => {
                 let limit = binary_size(limit_bytes as f64);
                 (format!("a task on {node} ran out of memory, with a limit of {limit}"), "--limit-memory", "limits")
