@@ -106,7 +106,7 @@ demo: xterm ## three nodes, a registry and the tutorial, on this machine; with a
 	$(COMPILE) --bin skep-demo $(BINARY_UNDER_TEST)
 	$(TOOLS) "$(QUICK)/skep-demo"
 
-SIM := $(CARGO) run --locked --profile sim -p skep-cluster --features sim --example
+SIM := $(CARGO) run --locked --profile sim -p skep-cluster-sim --example
 sim: ## what a swarm costs as it grows; another lives through seeded faults: make sim NODES=50 TASKS=1000 SEED=1
 	$(SIM) growth
 	$(SIM) sim -- $(or $(NODES),50) $(or $(TASKS),1000) $(or $(SEED),1)
@@ -115,13 +115,13 @@ sim-managers: ## managers agree through power cuts, partitions, failing disks an
 	$(SIM) managers -- $(or $(SEED),1) $(or $(SEEDS),1)
 
 sim-lineage: ## random operator actions lose and mix up no volume data: make sim-lineage SEED=1 SEEDS=500
-	SKEP_LINEAGE_SEED=$(or $(SEED),1) SKEP_LINEAGE_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::lineage::random
+	SKEP_LINEAGE_SEED=$(or $(SEED),1) SKEP_LINEAGE_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster-sim TEST=scenarios::lineage::random
 
 sim-protection: ## routes change in every way while strangers send requests: make sim-protection SEED=1 SEEDS=500
-	SKEP_PROTECTION_SEED=$(or $(SEED),1) SKEP_PROTECTION_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::protection::random
+	SKEP_PROTECTION_SEED=$(or $(SEED),1) SKEP_PROTECTION_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster-sim TEST=scenarios::protection::random
 
 sim-releases: ## releases fail at every stage while tasks, nodes and leaders die: make sim-releases SEED=1 SEEDS=500
-	SKEP_RELEASES_SEED=$(or $(SEED),1) SKEP_RELEASES_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster TEST=sim::releases::random
+	SKEP_RELEASES_SEED=$(or $(SEED),1) SKEP_RELEASES_SEEDS=$(or $(SEEDS),1) $(MAKE) unit CRATE=cluster-sim TEST=scenarios::releases::random
 
 compiled: xterm
 	$(COMPILE) $(EVERYTHING)

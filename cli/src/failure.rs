@@ -79,12 +79,9 @@ pub(crate) fn engine_error_kind(error: &anyhow::Error) -> Option<skep_engine::Er
 }
 
 fn as_runtime_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a skep_runtime::Error> {
-    let engine_error = cause
-        .downcast_ref::<skep_engine::Error>()
-        .or_else(|| cause.downcast_ref::<Box<skep_engine::Error>>().map(|error| &**error));
-    match engine_error {
-        Some(skep_engine::Error::Runtime(runtime_error)) => Some(runtime_error),
-        _ => cause.downcast_ref(),
+    match cause.downcast_ref::<skep_engine::Error>() {
+        Some(engine_error) => engine_error.downcast_ref(),
+        None => cause.downcast_ref(),
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use protox::prost_reflect::{DescriptorPool, Kind};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let table = generate_table(&parse("proto")?, &parse("tests/formats/previous")?)?;
+    let table = generate_table(&parse("../proto")?, &parse("../tests/formats/previous")?)?;
     Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("state_fields.rs"), table)?)
 }
 
@@ -18,7 +18,7 @@ fn parse(directory: &str) -> Result<DescriptorPool, Box<dyn Error>> {
     Ok(DescriptorPool::from_file_descriptor_set(protox::compile(["node.proto"], [directory])?)?)
 }
 
-/// Returns the Rust code that `src/store/schema_version.rs` includes. It lists every message that a store action can contain.
+/// Returns the Rust code that `src/schema_version.rs` includes. It lists every message that a store action can contain.
 fn generate_table(current: &DescriptorPool, previous: &DescriptorPool) -> Result<String, Box<dyn Error>> {
     let root = current.get_message_by_name("skep.v1.StoreAction").ok_or("there is no StoreAction")?;
     let mut index_by_name = BTreeMap::from([(root.full_name().to_owned(), 0)]);

@@ -244,6 +244,12 @@ impl<W: Write> TarWriter<W> {
     }
 }
 
+impl From<SaveError> for skep_common::error::Error {
+    fn from(error: SaveError) -> Self {
+        Self::wrap(error.kind(), error)
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

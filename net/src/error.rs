@@ -456,6 +456,13 @@ impl Error {
     }
 }
 
+impl From<Error> for skep_common::error::Error {
+    fn from(error: Error) -> Self {
+        let is_retryable = error.is_retryable();
+        Self::wrap(error.kind(), error).with_retryable(is_retryable)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::error::{Error, Result};
+use skep_common::error::{Error, Result};
 
 /// The driver option that names the container's interface on a network.
 pub const INTERFACE_OPTION: &str = "com.docker.network.endpoint.ifname";

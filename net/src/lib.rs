@@ -14,6 +14,7 @@
 
 pub mod dns;
 mod host;
+pub mod interface_options;
 mod kernel;
 mod reconcile;
 

@@ -415,6 +415,13 @@ impl From<KernelError> for Error {
     }
 }
 
+impl From<Error> for skep_common::error::Error {
+    fn from(error: Error) -> Self {
+        let (is_retryable, exit_code) = (error.is_retryable(), error.exit_code());
+        Self::wrap(error.kind(), error).with_retryable(is_retryable).with_exit_code(exit_code)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

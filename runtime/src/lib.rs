@@ -21,6 +21,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
+pub mod asynchronous;
 pub mod cdi;
 mod copy;
 mod docker_paths;

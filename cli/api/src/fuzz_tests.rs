@@ -15,7 +15,8 @@ use axum::response::IntoResponse;
 use http_body_util::BodyExt;
 use serde_json::Value;
 use skep_engine::docker::service::ServiceSpec;
-use skep_engine::images::ImportImage;
+use skep_engine::host::images::ImportImage;
+use skep_test_support::fuzz_json;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -23,7 +24,6 @@ use tower::ServiceExt;
 use crate::failure::{Failure, Result};
 use crate::query;
 use crate::serve::tests::node;
-use skep_test_support::fuzz_json;
 
 /// Timeout for each response.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -131,7 +131,7 @@ fn hostile_container_create_body_is_accepted_or_rejected_cleanly() {
 async fn check(body: Value) -> Result<()> {
     let request = Request::new(Body::from(body.to_string()));
     let query::Body(spec) = query::Body::<ServiceSpec>::from_request(request, &()).await?;
-    skep_engine::services::check(&spec).map_err(Failure::from)
+    skep_engine::swarm::services::check(&spec).map_err(Failure::from)
 }
 
 #[test]

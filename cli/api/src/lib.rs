@@ -33,13 +33,13 @@ mod transfer;
 mod version;
 mod volumes;
 
-pub use serve::{Identity, Listening, ServeError, ServeOptions, TcpClients, TlsFiles, serve, serve_pages};
-
 use axum::Router;
 use skep_engine::Engine;
-use skep_engine::images::BuildRelay;
+use skep_engine::host::images::BuildRelay;
 use skep_engine::swarm::AgentProgram;
 use skep_image::Environment;
+
+pub use serve::{Identity, Listening, ServeError, ServeOptions, TcpClients, TlsFiles, serve, serve_pages};
 
 /// State shared by all request handlers.
 #[derive(Debug, Clone)]

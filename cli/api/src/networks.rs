@@ -7,7 +7,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::network::{ConnectRequest, CreateRequest, DisconnectRequest, Network};
-use skep_engine::networks::{ListNetworks, PruneNetworks, is_builtin, status};
+use skep_engine::host::networks::{ListNetworks, PruneNetworks, is_builtin, status};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;

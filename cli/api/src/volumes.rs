@@ -6,7 +6,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use skep_engine::docker::volume::{CreateRequest, List, Volume};
-use skep_engine::volumes::{PruneVolumes, PrunedVolumes};
+use skep_engine::host::volumes::{PruneVolumes, PrunedVolumes};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;

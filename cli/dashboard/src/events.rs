@@ -6,7 +6,7 @@ use futures::TryStreamExt;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::events::{EventItem, ReadEvents};
+use skep_engine::host::events::{EventItem, ReadEvents};
 
 use crate::AppState;
 use crate::failure::Result;

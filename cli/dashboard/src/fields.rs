@@ -1,7 +1,7 @@
 //! Flattens specs and their changes into rows, and hides the values that may contain credentials. No I/O.
 
 use serde_json::{Map, Value, json};
-use skep_engine::stacks::Change;
+use skep_engine::swarm::stacks::Change;
 
 use crate::redaction::HIDDEN;
 

@@ -9,7 +9,7 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use skep_engine::error::chain_of;
-use skep_engine::host::hostname;
+use skep_engine::host::properties::hostname;
 use skep_engine::swarm::usage::UsageOf;
 use skep_engine::{Engine, Error, ErrorKind, Result, VERSION};
 use tokio::sync::broadcast::error::RecvError;

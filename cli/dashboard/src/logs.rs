@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::error::chain_of;
-use skep_engine::services::logs::{FoundLog, LogTarget, SearchLogs, ServiceLog, ServiceLogLine};
+use skep_engine::swarm::services::logs::{FoundLog, LogTarget, SearchLogs, ServiceLog, ServiceLogLine};
 use skep_engine::{ErrorKind, Result};
 use skep_runtime::LogStream;
 

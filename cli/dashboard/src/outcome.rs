@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use skep_engine::services::progress::ServiceOutcome;
-use skep_engine::stacks::{Release, ReleaseState, describe_release_failures, release_state_name};
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::progress::ServiceOutcome;
+use skep_engine::swarm::stacks::{Release, ReleaseState, describe_release_failures, release_state_name};
 use skep_engine::{Error, Result};
 use tokio::time::sleep;
 

@@ -11,8 +11,8 @@ use futures::{SinkExt, StreamExt};
 use serde::Deserialize;
 use serde_json::json;
 use skep_engine::error::chain_of;
-use skep_engine::services::tunnels::TaskSession;
-use skep_engine::streams::{AsyncSession, SessionInput};
+use skep_engine::host::streams::{AsyncSession, SessionInput};
+use skep_engine::swarm::services::tunnels::TaskSession;
 use skep_engine::{Engine, Error, Result};
 use skep_runtime::{ExecOptions, Input, Output};
 

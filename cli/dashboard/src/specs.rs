@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::stacks::{Plan, Release, Step, describe_release_failures, release_state_name};
+use skep_engine::swarm::stacks::{Plan, Release, Step, describe_release_failures, release_state_name};
 
 use crate::AppState;
 use crate::failure::Result;

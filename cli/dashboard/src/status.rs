@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use skep_engine::Engine;
 use skep_engine::error::chain_of;
-use skep_engine::services::ListServices;
+use skep_engine::swarm::services::ListServices;
 use skep_engine::swarm::status::{GetStatusResponse, Problem};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};

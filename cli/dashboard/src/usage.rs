@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use skep_engine::usage_history::{HistoryOf, UsageHistory};
+use skep_engine::swarm::usage_history::{HistoryOf, UsageHistory};
 
 use crate::AppState;
 use crate::failure::Result;

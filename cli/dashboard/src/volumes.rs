@@ -10,7 +10,7 @@ use serde::Serialize;
 use skep_engine::error::chain_of;
 use skep_engine::filters::Filters;
 use skep_engine::swarm::Swarm;
-use skep_engine::swarm_volumes::{Operation, SwarmVolumes};
+use skep_engine::swarm::volumes::{Operation, SwarmVolumes};
 use tokio::time::sleep;
 
 use crate::AppState;

@@ -37,9 +37,9 @@ use jiff::Timestamp;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
+use skep_common::error::{Error, Result};
 
 use self::json::Lenient;
-use skep_base::error::{Error, Result};
 
 /// The Docker API version that these types describe.
 pub const API_VERSION: &str = "1.50";

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use skep_common::error::{NODE_RESTART_PENDING, NODE_UNREADY_PREFIX};
 
 use super::json::with_parts;
 use super::service::{GenericResource, Platform, Version};
@@ -36,12 +37,12 @@ impl Node {
 
     /// Why the node cannot start tasks. Docker has no node state for this condition, so the state is still `ready`.
     pub fn unready_reason(&self) -> Option<&str> {
-        self.status.message.as_deref()?.strip_prefix(skep_cluster::model::Node::UNREADY_PREFIX)
+        self.status.message.as_deref()?.strip_prefix(NODE_UNREADY_PREFIX)
     }
 
     /// Whether a new binary is installed on the node while its agent still runs the old one.
     pub fn is_restart_pending(&self) -> bool {
-        self.status.message.as_deref() == Some(skep_cluster::model::Node::RESTART_PENDING)
+        self.status.message.as_deref() == Some(NODE_RESTART_PENDING)
     }
 }
 

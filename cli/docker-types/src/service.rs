@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
+use skep_common::error::{Error, Result};
 
 use super::Empty;
 use super::create::{DeviceMapping, HealthConfig};
 use super::json::with_parts;
 use super::mount::{Driver, Mount};
 use super::privileges::Privileges;
-use skep_base::error::{Error, Result};
 
 with_parts! {
     ServiceSpec: other;

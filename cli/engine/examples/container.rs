@@ -11,10 +11,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use skep_engine::containers::{CreateContainer, RemoveContainer};
 use skep_engine::docker::create::{Config, CreateRequest, HostConfig};
 use skep_engine::docker::service::{ContainerSpec, ServiceSpec, TaskSpec};
-use skep_engine::services::image::Pinning;
+use skep_engine::host::containers::{CreateContainer, RemoveContainer};
+use skep_engine::swarm::services::image::Pinning;
 use skep_engine::{Engine, Result};
 use skep_image::PullOptions;
 use skep_runtime::{Attach, ExecOptions, Input, LogOptions, Output, Roots};

@@ -16,11 +16,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use skep_engine::blobs::BlobKind;
 use skep_engine::docker::blob::{BlobSpec, Data};
 use skep_engine::docker::service::{ContainerSpec, Mode, Replicated, ServiceSpec, TaskSpec};
-use skep_engine::services::edit::{Change, Edit};
-use skep_engine::services::image::Pinning;
+use skep_engine::swarm::blobs::BlobKind;
+use skep_engine::swarm::services::edit::{Change, Edit};
+use skep_engine::swarm::services::image::Pinning;
 use skep_engine::{Engine, ErrorKind, Result};
 use skep_image::PullOptions;
 use skep_runtime::Roots;

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use skep_engine::Engine;
-use skep_engine::blobs::BlobKind;
 use skep_engine::docker::blob::{BlobSpec, Data};
+use skep_engine::swarm::blobs::BlobKind;
 use skep_runtime::Roots;
 
 fn main() -> Result<(), Box<dyn Error>> {

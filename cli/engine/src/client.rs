@@ -1,13 +1,15 @@
 //! The connection to the swarm, through the local agent.
 
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+use skep_cluster_api::{Cluster, GetClusterRequest};
+use skep_cluster_transport::client::Client;
+
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use serde::{Deserialize, Serialize};
-use skep_cluster::api::{Cluster, GetClusterRequest};
-use skep_cluster::client::Client;
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 impl Swarm {
     pub(crate) fn engine(&self) -> &Engine {
@@ -44,7 +46,7 @@ pub struct Swarm {
 
 /// Converts a cluster error, replacing the message of a not-found error.
 pub(crate) fn replace_not_found_message(
-    error: skep_cluster::Error,
+    error: skep_cluster_model::error::Error,
     not_found_message: impl FnOnce() -> String,
 ) -> Error {
     match error.kind() {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! This crate is used by the CLI, by skep's other front ends and by the swarm agent. The agent calls it through the
-//! [`skep_cluster::executor::Executor`] implementation in the `skep-worker` crate.
+//! [`skep_cluster_model::executor::Executor`] implementation in the `skep-worker` crate.
 //!
 //! Invariants:
 //! - **The library does not print, read environment variables, parse a command line, keep global state or exit the process.** The
@@ -19,55 +19,31 @@
 #![deny(clippy::print_stdout, clippy::print_stderr, clippy::exit, clippy::disallowed_methods)]
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests are programs"))]
 
-mod advertised;
 pub mod agent;
-pub mod blobs;
 mod client;
-pub mod compose;
-pub mod containers;
 mod convert;
 mod engine;
-pub mod events;
 pub mod filters;
-mod firewall;
 pub mod host;
-pub mod host_checks;
-pub mod images;
-pub mod info;
-pub mod log_details;
-pub mod logins;
-pub mod maintenance;
-pub mod migrate;
-pub mod mount;
-pub mod networks;
-pub mod nodes;
+pub mod installation;
 mod previous_release;
-pub mod proxy;
 mod reconnect;
 mod reexec;
-pub mod release;
-pub mod services;
-pub mod stacks;
-pub mod streams;
 pub mod swarm;
-pub mod swarm_volumes;
 pub mod time;
-pub mod uninstall;
-pub mod usage;
-pub mod usage_history;
-pub mod volume_data;
-pub mod volumes;
 
-pub use blocking::spawn_blocking;
-pub use engine::Engine;
-pub use error::{Error, Result};
-pub use reexec::dispatch;
-use skep_base::blocking;
-pub use skep_base::error;
-pub use skep_cluster::traces::TRACED;
-pub use skep_common::{ErrorKind, template};
+pub use skep_cluster_model::traces::TRACED;
+pub use skep_common::blocking::spawn_blocking;
+pub use skep_common::error::{Error, Result};
+pub use skep_common::{ErrorKind, error, template};
 pub use skep_docker_types as docker;
 pub use skep_runtime::dispatch_hidden_commands;
+pub use skep_worker::mount;
+
+pub use self::engine::Engine;
+// The path that docs/reference/library.md shows.
+pub use self::host::containers;
+pub use self::reexec::dispatch;
 
 /// The version of skep.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,8 +1,8 @@
 //! What the engine does only for the upgrade from 0.3.0. The next release deletes this file.
 
-use skep_cluster::api::{ListServicesRequest, MountType, StartReleaseRequest, TryChangesRequest, TryChangesResponse};
-use skep_cluster::model::{Mode, Service};
-use skep_cluster::version::is_previous;
+use skep_cluster_api::{ListServicesRequest, MountType, StartReleaseRequest, TryChangesRequest, TryChangesResponse};
+use skep_cluster_model::version::is_previous;
+use skep_cluster_model::{Mode, Service};
 
 use crate::client::Swarm;
 use crate::error::Result;
@@ -28,14 +28,14 @@ impl Swarm {
         }
         let was_default = cluster.spec.is_some_and(|spec| spec.default_volume_affinity);
         let services = self.client().list_services(ListServicesRequest::default()).await?.services;
-        let describe = |stored: skep_cluster::api::Service| {
+        let describe = |stored: skep_cluster_api::Service| {
             let (was_moved, spec) = (stored.pinned_by_operation, Service::from(stored).spec);
             let was_pinned = was_default
                 || was_moved
                 || spec.volume_affinity
                 || spec.move_volumes_on_drain
                 || !spec.backups.is_empty();
-            let has_changed = |it: &&skep_cluster::api::Mount| match it.r#type() {
+            let has_changed = |it: &&skep_cluster_api::Mount| match it.r#type() {
                 MountType::Bind => !it.read_only && !it.source.ends_with(".sock"),
                 kind => kind == MountType::Volume && !(was_pinned && spec.task.data_mounts().any(|mount| mount == *it)),
             };

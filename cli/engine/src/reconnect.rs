@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use skep_cluster::Error;
+use skep_cluster_model::error::Error;
 
 /// How many times an interrupted request is retried, with a delay between attempts.
 const RETRY_ATTEMPTS: u32 = 30;

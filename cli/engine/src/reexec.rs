@@ -10,8 +10,8 @@ use tracing_subscriber::EnvFilter;
 
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
-use crate::swarm::serve::AgentOptions;
-use crate::{proxy, volume_data};
+use crate::host::{proxy, volume_data};
+use crate::swarm::membership::serve::AgentOptions;
 
 /// Registers the entry points of the engine's helper processes with `skep_runtime` before `main` runs. Later would be too late, because
 /// programs call `skep_runtime::dispatch` before any engine function. The runtime cannot call the helpers directly, because it cannot

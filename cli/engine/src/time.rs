@@ -2,14 +2,9 @@
 //! arguments of flags and filters.
 
 use jiff::Timestamp;
+pub use skep_cluster_model::time::timestamp;
 use skep_common::duration;
-
-use crate::error::{Error, Result};
-
-/// A time from nanoseconds since 1970; `None` for 0.
-pub fn timestamp(nanoseconds: i64) -> Option<Timestamp> {
-    (nanoseconds != 0).then(|| Timestamp::from_nanosecond(nanoseconds.into()).ok()).flatten()
-}
+use skep_common::error::{Error, Result};
 
 /// Formats a time as in Docker's JSON: UTC with nanoseconds. An unset time is year 1.
 pub fn rfc3339(time: Option<Timestamp>) -> String {

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use skep_common::duration;
-use skep_engine::swarm::metrics::MetricsAddress;
+use skep_engine::swarm::membership::metrics::MetricsAddress;
 
 use super::EventFlags;
 use crate::parse::filter::{self, Filter};

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use skep_engine::error::chain_of;
-use skep_engine::maintenance::{NodePrune, NodeResult, PruneSelection};
-use skep_engine::volumes::PruneVolumes;
+use skep_engine::host::volumes::PruneVolumes;
+use skep_engine::swarm::maintenance::{NodePrune, NodeResult, PruneSelection};
 
 use super::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use super::image::remove::format_pruned_images;

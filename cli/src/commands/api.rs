@@ -15,7 +15,7 @@ use nix::sys::socket::{UnixAddr, getsockname};
 use nix::unistd::getppid;
 use skep_api::{Listening, ServeOptions, TcpClients, TlsFiles};
 use skep_common::duration::positive_duration;
-use skep_engine::images::BuildRelay;
+use skep_engine::host::images::BuildRelay;
 use skep_runtime::kernel::inherited_sockets;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -3,11 +3,11 @@
 use anyhow::{Context as _, Result, anyhow, bail};
 use serde_json::{Value, json};
 use skep_common::input;
-use skep_engine::blobs::{BlobKind, ListBlobs, NewVersion, UsedVersion};
 use skep_engine::docker;
 use skep_engine::docker::blob::{Blob, BlobSpec, Data};
 use skep_engine::docker::mount::Driver;
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::blobs::{BlobKind, ListBlobs, NewVersion, UsedVersion};
 
 use super::inspect::print_objects;
 use super::service::converge;

@@ -6,7 +6,7 @@ use std::path::{self, PathBuf};
 use anyhow::{Context, Result, bail};
 use skep_api::{Listening, ServeOptions, TcpClients};
 use skep_dashboard::{Certificate, Token};
-use skep_engine::host::hostname;
+use skep_engine::host::properties::hostname;
 
 use super::api;
 use crate::args::system::Dashboard;

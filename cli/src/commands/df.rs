@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_engine::docker::container::Summary;
 use skep_engine::docker::usage::DiskUsage;
-use skep_engine::usage::{Kind, Totals};
+use skep_engine::host::usage::{Kind, Totals};
 
 use super::{all_nodes, container, image, volume};
 use crate::args::system::Df;

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use skep_engine::docker::event::Message;
-use skep_engine::events::{EventItem, ReadEvents};
+use skep_engine::host::events::{EventItem, ReadEvents};
 use skep_engine::template::{self, Compiled, Data};
 use skep_engine::time::parse_time_arg;
 
@@ -104,7 +104,7 @@ impl EventFormat {
         }
     }
 
-    async fn print_event_stream(&self, mut events: skep_engine::events::Events) -> Result<i32> {
+    async fn print_event_stream(&self, mut events: skep_engine::host::events::Events) -> Result<i32> {
         while let Some(item) = events.next().await {
             match item? {
                 EventItem::Event(event) if !self.print_event(&event)? => break,

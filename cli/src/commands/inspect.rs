@@ -3,8 +3,8 @@
 use anyhow::{Result, anyhow, bail};
 use serde_json::Value;
 use skep_engine::ErrorKind;
-use skep_engine::blobs::BlobKind;
-use skep_engine::images::PlatformChoice;
+use skep_engine::host::images::PlatformChoice;
+use skep_engine::swarm::blobs::BlobKind;
 
 use super::{blob, container, image, network, node as nodes, service, volume};
 use crate::args::system::Inspect;

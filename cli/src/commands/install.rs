@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail, ensure};
 use skep_common::human::binary_size;
 use skep_engine::VERSION;
-use skep_engine::uninstall::StoredData;
+use skep_engine::installation::uninstall::StoredData;
 
 use super::container::prune::prompt_confirmation;
 use super::swarm::agent_launch_settings;

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use jiff::Timestamp;
 use serde_json::json;
 use skep_common::duration;
-use skep_engine::maintenance::{LogArchiveReport, LogArchiveRequest};
+use skep_engine::swarm::maintenance::{LogArchiveReport, LogArchiveRequest};
 
 use super::all_nodes::{ByNode, print_node_errors, split_results};
 use super::container::prune::{print_reclaimed_space, print_removed};
@@ -28,7 +28,10 @@ fn send(
     request: LogArchiveRequest,
 ) -> Result<(ByNode<LogArchiveReport>, ByNode<String>)> {
     if !all_nodes {
-        return Ok((vec![(skep_engine::host::hostname(), node.engine().manage_log_archive(&request)?)], Vec::new()));
+        return Ok((
+            vec![(skep_engine::host::properties::hostname(), node.engine().manage_log_archive(&request)?)],
+            Vec::new(),
+        ));
     }
     context::block_on(async { Ok(split_results(node.engine().swarm().await?.manage_log_archives(request).await?)) })
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use serde_json::json;
-use skep_engine::migrate::{Docker, Item, Migration, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
+use skep_engine::installation::migrate::{
+    Docker, Item, Migration, MigrationAction, MigrationOptions, Part, Plan, VolumeMode,
+};
 
 use super::container::lifecycle::print_warnings;
 use super::swarm::agent_launch_settings;
@@ -197,7 +199,7 @@ fn format_plan_item(item: &Item) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::migrate::Kind;
+    use skep_engine::installation::migrate::Kind;
 
     use super::*;
 

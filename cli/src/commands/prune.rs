@@ -1,12 +1,12 @@
 //! `system prune`.
 
 use anyhow::{Result, bail};
-use skep_engine::containers::PruneContainers;
 use skep_engine::filters::Filters;
-use skep_engine::images::PruneImages;
-use skep_engine::maintenance::PruneSelection;
-use skep_engine::networks::PruneNetworks;
-use skep_engine::volumes::PruneVolumes;
+use skep_engine::host::containers::PruneContainers;
+use skep_engine::host::images::PruneImages;
+use skep_engine::host::networks::PruneNetworks;
+use skep_engine::host::volumes::PruneVolumes;
+use skep_engine::swarm::maintenance::PruneSelection;
 
 use super::container::prune::{print_reclaimed_space, print_removed, prompt_confirmation};
 use super::{all_nodes, image, network};

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use anyhow::{Result, ensure};
-use skep_engine::stacks;
 use skep_engine::swarm::routes::traefik::{
     Configuration, Entry, FILE_BYTES_MAX, ImportMode, Report, RouteContext, Service, Severity, Sources,
 };
+use skep_engine::swarm::stacks;
 
 use super::stack::load_stack_project;
 use crate::args::route_check::{Check, Import, Inputs};

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use serde_json::json;
-use skep_engine::{COMPOSE_VERSION, DOCKER_VERSION, VERSION, info};
+use skep_engine::host::info;
+use skep_engine::{COMPOSE_VERSION, DOCKER_VERSION, VERSION};
 
 use crate::args::compose;
 use crate::args::system::Version;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use skep_engine::images::words;
+use skep_engine::host::images::words;
 use skep_image::{Digest, LayerEvent, Progress};
 
 /// Displays the progress of each layer of one pull.

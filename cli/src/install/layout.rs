@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap_complete::Shell;
 use skep_common::files::{self, Durability};
-use skep_engine::release;
+use skep_engine::installation::release;
 
 use super::{kernel, systemd, warn_if_step_failed};
 use crate::commands::{completion, man};

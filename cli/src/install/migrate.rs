@@ -49,7 +49,7 @@ pub(crate) fn remove_old_units() -> Result<bool> {
 /// installation had units.
 pub(crate) fn remove_local_installation(package_layout: &Layout) -> Result<bool> {
     let local_layout = Layout::in_destdir(Path::new("/"), Some(Path::new(LOCAL_PREFIX)));
-    let had_units = skep_engine::release::manifest(Path::new(LOCAL_PREFIX)).exists();
+    let had_units = skep_engine::installation::release::manifest(Path::new(LOCAL_PREFIX)).exists();
     if local_layout.has_docker_aliases() && !package_layout.has_docker_aliases() {
         eprintln!("WARNING: to keep the docker command and /var/run/docker.sock, install the package skep-docker");
     }

@@ -110,7 +110,7 @@ fn is_superseded(proc_dir: &Path, binary: &Path) -> bool {
     let read_file_id = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     let link = fs::read_link(proc_dir.join("exe")).unwrap_or_default();
     let deleted_path = link.as_os_str().as_bytes().strip_suffix(b" (deleted)").map(OsStr::from_bytes);
-    deleted_path.is_some_and(|path| skep_engine::release::installed_binary(Path::new(path)) == binary)
+    deleted_path.is_some_and(|path| skep_engine::installation::release::installed_binary(Path::new(path)) == binary)
         && fs::metadata(proc_dir).is_ok_and(|directory| directory.uid() == geteuid().as_raw())
         && read_file_id(&proc_dir.join("root").join(binary.strip_prefix("/").unwrap_or(binary))) == read_file_id(binary)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use skep_engine::images::{BuildPlace, BuildSecret};
+use skep_engine::host::images::{BuildPlace, BuildSecret};
 use skep_image::Reference;
 
 use super::csv;

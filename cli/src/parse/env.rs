@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_engine::services::edit::dedup_env;
+use skep_engine::swarm::services::edit::dedup_env;
 
 /// Parses one `-e` value: `NAME=VALUE`, or `NAME` to pass on the caller's variable.
 pub(crate) fn parse_env_variable(text: &str) -> Result<String, String> {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skep_engine::swarm::metrics::MetricsAddress;
+use skep_engine::swarm::membership::metrics::MetricsAddress;
 
 /// A listen address of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use skep_common::human::parse_binary_size;
 use skep_common::mount_point::normalised;
-use skep_engine::containers::mounts::parse_bind_with;
+use skep_engine::host::containers::mounts::parse_bind_with;
 use skep_engine::mount::{Kind, MountSpec, PROPAGATIONS, validate_mount};
 
 use super::csv;
@@ -131,8 +131,9 @@ pub(crate) fn parse_tmpfs(text: &str) -> Result<MountSpec, String> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn mount_flag_parses_key_value_options() {

@@ -129,7 +129,7 @@ pub(crate) fn parse_container_name(text: &str) -> Result<String, String> {
 
 /// Detach keys: `ctrl-p,ctrl-q`, as bytes.
 pub(crate) fn parse_detach_keys(text: &str) -> Result<Vec<u8>, String> {
-    skep_engine::streams::parse_detach_keys(text).map_err(|error| error.to_string())
+    skep_engine::host::streams::parse_detach_keys(text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use skep_client::images::protocol::{ClientMessage, ContentReader, Missing, Offer
 use skep_client::images::{DOCUMENT_BYTES_MAX, normalize_platform, require_node_platform};
 use skep_client::message;
 use skep_engine::docker::service::Platform;
-use skep_engine::nodes::ListNodes;
+use skep_engine::swarm::nodes::ListNodes;
 use skep_image::{Digest, Image, ImageId, IncomingImage, Lease, PolicyFiles, Reference};
 
 use crate::context::{self, Node};

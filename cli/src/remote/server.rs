@@ -18,7 +18,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{Pid, geteuid};
 use skep_client::message::{self, Control, DISPLAY_VARIABLES, GREETING, PROTOCOL, Request, Start};
 use skep_client::{Connection, Stream, VERSION};
-use skep_engine::nodes::ListNodes;
+use skep_engine::swarm::nodes::ListNodes;
 
 use super::stdio::{self, Terminals};
 use crate::context::{self, Node};

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
-use skep_engine::streams::DetachKeys;
+use skep_engine::host::streams::DetachKeys;
 use skep_runtime::{Input, Output, OutputDecoder, Peer, Session};
 
 use super::raw::{self, RawTerminal};

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use skep_common::keyed_map::KeyedSet;
-
-use crate::model::{
+use skep_cluster_model::{
     AssignedBlob, Assignment, AssignmentKey, Assignments, Batch, BlobId, Change, NetworkEndpoint, NetworkService,
     NetworkTables, ProxyEntries, Task, TaskId,
 };
+use skep_common::keyed_map::KeyedSet;
 
 /// An incremental update does not apply to this node's current assignment set; the session must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -17,13 +17,12 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use prost::Message;
+use skep_cluster_api::{self as api, WorkerState};
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::executor::NodeNetwork;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NetworkTables, Task};
 use skep_common::files::{self, Durability, FileError};
-
-use crate::api::{self, WorkerState};
-use crate::error::format_error_chain;
-use crate::executor::NodeNetwork;
-use crate::model::{NetworkTables, Task};
-use crate::timing::Timing;
 
 /// State file writes that keep failing for this many milliseconds (before the time scale is applied) are reported to the leader.
 const WRITE_FAILURE_MS: u64 = 10_000;

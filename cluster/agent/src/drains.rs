@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::{DrainedRequest, SessionMessage};
+use skep_cluster_model::TaskId;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::Controller;
+use skep_cluster_transport::ConnectionKind;
 use tokio::sync::watch;
 
 use super::ManagerLink;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{DrainedRequest, SessionMessage};
-use crate::env::Clock;
-use crate::executor::Controller;
-use crate::model::TaskId;
-use crate::transport::ConnectionKind;
 
 /// Grace period for packets sent before every node stopped routing to the task: they may be queued on busy hosts, and
 /// datagrams are not retransmitted.
@@ -87,11 +87,11 @@ impl TaskDrainer {
 mod tests {
     use async_trait::async_trait;
     use futures::FutureExt;
+    use skep_cluster_model::env::ManualClock;
     use tonic::transport::Channel;
 
     use super::*;
-    use crate::agent::ConnectError;
-    use crate::env::ManualClock;
+    use crate::ConnectError;
 
     /// Managers that never respond.
     struct Hanging;

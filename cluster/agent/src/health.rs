@@ -6,16 +6,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use skep_cluster_api::{NodeFinding, NodeFindings, NodeHealth};
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::executor::{Executor, ExecutorError, Finding, NetworkConfigResult, NodeNetwork};
+use skep_cluster_model::report_limits::{bounded, bounded_findings, bounded_text};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{Node, NodeCondition};
 use skep_common::duration::nanoseconds;
 
 use super::worker::LocalTasks;
-use crate::api::NodeHealth;
-use crate::api::{NodeFinding, NodeFindings};
-use crate::env::{AgentEnv, Clock};
-use crate::executor::{Executor, ExecutorError, Finding, NetworkConfigResult, NodeNetwork};
-use crate::model::{Node, NodeCondition};
-use crate::node_reports::{bounded, bounded_findings, bounded_text};
-use crate::timing::Timing;
 
 /// Network changes that keep failing for this many milliseconds (before the time scale is applied) are reported.
 const NETWORK_FAILURE_MS: u64 = 5000;
@@ -29,7 +28,7 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The node's health. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct HealthState {
+pub struct HealthState {
     timing: Timing,
     state: Arc<Mutex<State>>,
 }
@@ -70,7 +69,7 @@ struct Failure {
 
 impl HealthState {
     /// The health of a node about which nothing is known yet.
-    pub(crate) fn new(timing: Timing) -> Self {
+    pub fn new(timing: Timing) -> Self {
         Self { timing, state: Arc::default() }
     }
 
@@ -79,7 +78,7 @@ impl HealthState {
     }
 
     /// Records the expiry of the node's certificate. A new certificate clears any renewal error.
-    pub(crate) fn set_certificate_expiry(&self, expires_ns: i64) {
+    pub fn set_certificate_expiry(&self, expires_ns: i64) {
         let mut health_state = self.lock();
         if std::mem::replace(&mut health_state.certificate_expires_ns, expires_ns) != expires_ns {
             health_state.renewal_error = None;
@@ -87,7 +86,7 @@ impl HealthState {
     }
 
     /// Records the outcome of a renewal of the node's certificate.
-    pub(crate) fn set_renewal_error(&self, error: Option<String>, now: Instant) {
+    pub fn set_renewal_error(&self, error: Option<String>, now: Instant) {
         self.lock().renewal_error = error.map(|error| (error, now));
     }
 
@@ -132,7 +131,7 @@ impl HealthState {
     }
 
     /// Why the node can start no task, with a text that is empty if it can. The disk comes first, as it also makes network changes fail.
-    pub(crate) fn condition(&self, now: Instant) -> (NodeCondition, String) {
+    pub fn condition(&self, now: Instant) -> (NodeCondition, String) {
         let disk_error = self.lock().disk_error.clone();
         let (condition, text) = match (disk_error, self.network_error(now)) {
             (Some(error), _) => (NodeCondition::DiskError, error),
@@ -143,7 +142,7 @@ impl HealthState {
     }
 
     /// Why a load balancer should send no clients to the node, even if it takes tasks.
-    pub(crate) fn serving_error(&self) -> Option<String> {
+    pub fn serving_error(&self) -> Option<String> {
         let network = &self.lock().network;
         match &network.ingress.error {
             Some(error) => Some(format!("the ingress network is not set up: {}", bounded_text(error))),
@@ -174,7 +173,7 @@ impl HealthState {
         bounded(health)
     }
 
-    pub(crate) fn findings(&self) -> Option<NodeFindings> {
+    pub fn findings(&self) -> Option<NodeFindings> {
         self.lock().findings.clone()
     }
 
@@ -214,10 +213,10 @@ fn ingress_error(network: &NodeNetwork, config_result: &NetworkConfigResult) -> 
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use skep_cluster_model::env::ManualClock;
+    use skep_cluster_model::{AssignedNetwork, NetworkService, PortConfig};
 
     use super::*;
-    use crate::env::ManualClock;
-    use crate::model::{AssignedNetwork, NetworkService, PortConfig};
 
     struct Fixture {
         health: HealthState,

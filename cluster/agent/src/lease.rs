@@ -12,10 +12,9 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use skep_cluster_model::env::Clock;
 use skep_common::duration::nanoseconds;
 use tokio::sync::watch;
-
-use crate::env::Clock;
 
 /// The maximum delay before an expired lease is noticed after the host resumes from suspend.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,8 +108,9 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::env::ManualClock;
+
     use super::*;
-    use crate::env::ManualClock;
 
     const LENGTH: Duration = Duration::from_secs(15);
 

@@ -4,6 +4,9 @@
 //! **Containers need neither the agent nor a manager:** assignments are stored on disk, a new agent adopts running
 //! containers, and a worker without managers continues with its last assignments.
 
+#![allow(missing_docs, reason = "only the other crates of the swarm use this one")]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods))]
+
 pub(crate) mod assigned;
 mod disk;
 mod drains;
@@ -18,13 +21,10 @@ mod retry_limit;
 mod secrets;
 mod session;
 mod statistics;
-pub(crate) mod step;
+pub mod step;
 mod task;
 mod tunnel;
 mod worker;
-
-pub(crate) use health::HealthState;
-pub(crate) use worker::LocalTasks;
 
 use std::error::Error;
 use std::io;
@@ -33,22 +33,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use skep_cluster_api::SessionMessage;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::Executor;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NodeAuthority, NodeId};
+use skep_cluster_transport::{ConnectionKind, Managers, WireError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tracing::Instrument;
 
-use crate::api::SessionMessage;
-use crate::env::AgentEnv;
-use crate::executor::Executor;
-use crate::model::{NodeAuthority, NodeId};
-use crate::timing::Timing;
-use crate::transport::{ConnectionKind, Managers, WireError};
+pub use health::HealthState;
 use session::SessionError;
+pub(crate) use worker::LocalTasks;
 use worker::Worker;
 
 /// Pause between the end of load balancing to a task and its stop signal.
-pub(crate) const DRAIN_DEFAULT: Duration = Duration::from_millis(500);
+pub const DRAIN_DEFAULT: Duration = Duration::from_millis(500);
 /// A leader session that stays lost for this many milliseconds (before the time scale is applied) is reported to the user.
 const SESSION_LOSS_REPORT_MS: u64 = 15_000;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -57,11 +59,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Why there is no channel to a manager.
 #[derive(Debug, thiserror::Error)]
 #[error("no connection to a manager: {0}")]
-pub(crate) struct ConnectError(pub String);
+pub struct ConnectError(pub String);
 
 /// The agent's connection to the managers.
 #[async_trait]
-pub(crate) trait ManagerLink: Send + Sync + 'static {
+pub trait ManagerLink: Send + Sync + 'static {
     /// A channel to any manager, which forwards to the leader.
     async fn channel(&self, connection_kind: ConnectionKind) -> Result<Channel, ConnectError>;
 
@@ -101,7 +103,7 @@ impl ManagerLink for Managers {
 
 /// The configuration and dependencies of an agent.
 #[derive(Clone)]
-pub(crate) struct AgentConfig {
+pub struct AgentConfig {
     /// This node's ID.
     pub node_id: NodeId,
     /// The worker's state directory (ROOT/swarm/worker), created if missing.
@@ -132,13 +134,13 @@ pub(crate) struct AgentConfig {
 }
 
 /// The node's worker, which carries out the leader's assignments.
-pub(crate) struct Agent {
+pub struct Agent {
     config: AgentConfig,
 }
 
 impl Agent {
     /// An agent that does nothing until [`Agent::run`].
-    pub(crate) fn new(config: AgentConfig) -> Self {
+    pub fn new(config: AgentConfig) -> Self {
         Self { config }
     }
 
@@ -146,7 +148,7 @@ impl Agent {
     ///
     /// # Errors
     /// If the worker's directory cannot be used.
-    pub(crate) async fn run(self, stop_token: CancellationToken) -> io::Result<()> {
+    pub async fn run(self, stop_token: CancellationToken) -> io::Result<()> {
         let span = tracing::info_span!("agent", node.id = %self.config.node_id);
         self.run_worker_and_session(stop_token).instrument(span).await
     }
@@ -155,7 +157,7 @@ impl Agent {
         let mut worker = Worker::start(self.config.clone(), stop_token.clone())?;
         tokio::select! {
             () = stop_token.cancelled() => {}
-            () = crate::liveness::watch("session", self.maintain_leader_session(&mut worker)) => {}
+            () = skep_cluster_model::liveness::watch("session", self.maintain_leader_session(&mut worker)) => {}
         }
         let is_host_stopping = self.config.executor.is_host_stopping().await;
         session::announce_stop(&self.config, &worker, is_host_stopping).await;
@@ -177,7 +179,7 @@ impl Agent {
                 registered_with_leader = true;
                 self.config.session_error.send_replace(None);
             };
-            crate::liveness::waiting("a manager that answers", self.config.managers.find()).await;
+            skep_cluster_model::liveness::waiting("a manager that answers", self.config.managers.find()).await;
             let error = session::run_leader_session(&self.config, worker, on_registered).await;
             if registered_with_leader {
                 backoff = BACKOFF_MIN;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_cluster_api::TaskUsage;
+use skep_cluster_model::TaskId;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::Executor;
+
 use super::worker::LocalTasks;
-use crate::api::TaskUsage;
-use crate::env::Clock;
-use crate::executor::Executor;
-use crate::model::TaskId;
 
 /// How long a usage report waits for the tasks' resource usage samples.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);

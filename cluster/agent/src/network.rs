@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_cluster_model::NetworkId;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::{Executor, NetworkConfigResult, NodeNetwork};
+use skep_cluster_model::traces::{TRACED, traced};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 use tracing::field::Empty;
 
 use super::HealthState;
-use crate::env::AgentEnv;
-use crate::executor::{Executor, NetworkConfigResult, NodeNetwork};
-use crate::model::NetworkId;
-use crate::traces::{TRACED, traced};
 
 /// The minimum pause after applying a network change, so that further changes are batched. A change that arrives after this window is
 /// applied at once.
@@ -112,7 +112,10 @@ pub(super) async fn reconcile_data_plane(
                 .observe_network_change(
                     clock,
                     &network,
-                    crate::liveness::step("a change of the node's networks", executor.configure_network(&network)),
+                    skep_cluster_model::liveness::step(
+                        "a change of the node's networks",
+                        executor.configure_network(&network),
+                    ),
                 )
                 .await
         }
@@ -213,11 +216,11 @@ fn network_apply_span(has_new_tables: bool) -> Span {
 #[cfg(test)]
 mod tests {
     use async_trait::async_trait;
+    use skep_cluster_model::env::ManualClock;
+    use skep_cluster_model::executor::{Controller, ExecutorError};
+    use skep_cluster_model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
 
     use super::*;
-    use crate::env::ManualClock;
-    use crate::executor::{Controller, ExecutorError};
-    use crate::model::{AssignedNetwork, NetworkTables, NodeDescription, Task, TaskId};
 
     /// A host on which creating the network `broken` fails once, or always.
     #[derive(Default)]

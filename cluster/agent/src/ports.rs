@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use itertools::Itertools;
+use skep_cluster_model::executor::Controller;
+use skep_cluster_model::{PORT_REFUSED, TunnelEnd};
 use skep_common::duration::SECOND_NS;
-
-use crate::executor::Controller;
-use crate::model::{PORT_REFUSED, TunnelEnd};
 
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Most servers need a moment to open their port, which is not worth a report.

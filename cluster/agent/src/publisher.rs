@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, select_all};
 use futures::{Stream, StreamExt};
+use skep_cluster_api::log_broker_client::LogBrokerClient;
+use skep_cluster_api::{ListenSubscriptionsRequest, LogSearch, PublishLogsMessage};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::{Executor, ExecutorError};
+use skep_cluster_model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -17,11 +22,6 @@ use tonic::transport::Channel;
 use tracing::Instrument;
 
 use super::{AgentConfig, LocalTasks, ManagerLink, tunnel};
-use crate::api::log_broker_client::LogBrokerClient;
-use crate::api::{ListenSubscriptionsRequest, LogSearch, PublishLogsMessage};
-use crate::env::Clock;
-use crate::executor::{Executor, ExecutorError};
-use crate::model::{BrokerRequest, LogBatch, LogOptions, NodeId, TaskId, TaskLine};
 
 const RETRY: Duration = Duration::from_secs(1);
 /// The maximum number of log lines in one message to the leader.

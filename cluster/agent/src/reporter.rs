@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
+use skep_cluster_model::{TaskId, TaskReport, TaskState};
 use tokio::sync::Notify;
-
-use crate::model::{TaskId, TaskReport, TaskState};
 
 /// Task statuses that are pending delivery to the leader.
 #[derive(Debug, Default)]
@@ -88,9 +87,9 @@ impl Reporter {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use skep_cluster_model::TaskStatus;
 
     use super::*;
-    use crate::model::TaskStatus;
 
     #[test]
     fn task_status_changed_during_send_is_sent_again() {

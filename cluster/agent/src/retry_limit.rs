@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::data_guard;
-use crate::model::{RestartCondition, Task, TaskState};
+use skep_cluster_model::{RestartCondition, Task, TaskState, data_guard};
 
 const RETRY_TIME: Duration = Duration::from_secs(300);
 /// The minimum number of attempts before a task fails, so that a slow pull that is interrupted once or twice can continue.
@@ -35,8 +34,9 @@ fn can_move(task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::RestartPolicy;
+
     use super::*;
-    use crate::model::RestartPolicy;
 
     /// After how many minutes a task that fails once in `step` minutes is given up.
     fn minutes_until_given_up(task: &Task, step: usize) -> Option<u64> {

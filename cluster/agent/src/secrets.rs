@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
+use skep_cluster_model::{AssignedBlob, BlobKind, ContainerSpec, blob_references};
 
 /// Secrets, configs and registry credentials, keyed by ID and version.
 #[derive(Debug, Clone, Default)]

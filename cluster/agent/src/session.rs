@@ -6,6 +6,17 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::{
+    AppliedRequest, AssignmentsRequest, GetRootCaRequest, HeartbeatRequest, SessionMessage, SessionRequest,
+    TaskStatusUpdate, TellUsageRequest, UpdateTaskStatusRequest,
+};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::usage_sample_intervals;
+use skep_cluster_model::version::{self, LEVEL};
+use skep_cluster_model::{NodeCondition, NodeDescription, Task, TaskId, TaskReport};
+use skep_cluster_transport::ConnectionKind;
 use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -13,23 +24,10 @@ use tonic::{Request, Status, Streaming};
 
 use super::meter::UsageSampler;
 use super::network::DataPlaneStatus;
-use super::publisher;
 use super::reporter::Reporter;
 use super::task::Shared;
 use super::worker::{LocalTasks, Worker};
-use super::{AgentConfig, ManagerLink};
-use crate::api::GetRootCaRequest;
-use crate::api::ca_client::CaClient;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{
-    AppliedRequest, AssignmentsRequest, HeartbeatRequest, SessionMessage, SessionRequest, TaskStatusUpdate,
-    TellUsageRequest, UpdateTaskStatusRequest,
-};
-use crate::env::AgentEnv;
-use crate::model::{NodeCondition, NodeDescription, Task, TaskId, TaskReport};
-use crate::timing::usage_sample_intervals;
-use crate::transport::ConnectionKind;
-use crate::version::{self, LEVEL};
+use super::{AgentConfig, ManagerLink, publisher};
 
 /// The message size limit. The network tables of a large swarm come in one message. So do all routes and certificates, because a proxy must
 /// never serve only some routes.
@@ -63,11 +61,11 @@ pub(super) enum SessionError {
     #[error(transparent)]
     Connect(#[from] super::ConnectError),
     /// A manager rejected the request, or the connection broke.
-    #[error("{}", crate::transport::describe_status(.0))]
+    #[error("{}", skep_cluster_transport::describe_status(.0))]
     Refused(Box<Status>),
     /// The managers run a release that this one does not work with.
     #[error(transparent)]
-    TooOld(crate::Error),
+    TooOld(skep_cluster_model::error::Error),
     /// A manager did not respond.
     #[error("the manager did not answer {0} in time")]
     Timeout(&'static str),
@@ -88,7 +86,7 @@ pub(super) enum SessionError {
 impl SessionError {
     /// Whether the node is denied access, as after its removal. An election does not fix that.
     pub(super) fn is_forbidden(&self) -> bool {
-        matches!(self, Self::Refused(status) if crate::error::error_kind_of_status(status) == ErrorKind::Forbidden)
+        matches!(self, Self::Refused(status) if skep_cluster_model::error::error_kind_of_status(status) == ErrorKind::Forbidden)
     }
 }
 
@@ -112,7 +110,7 @@ async fn call_with_timeout_ms<T>(
     operation: &'static str,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
 ) -> Result<T, SessionError> {
-    let call = crate::liveness::waiting("a response of the leader", call);
+    let call = skep_cluster_model::liveness::waiting("a response of the leader", call);
     match config.env.clock.timeout(config.timing.scaled_millis(limit_ms), call).await {
         Ok(response) => Ok(response?.into_inner()),
         Err(_) => Err(SessionError::Timeout(operation)),
@@ -141,7 +139,9 @@ async fn register_and_run_session(
     let mut client = DispatcherClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
     // A node registers even if it cannot describe itself.
     let description =
-        crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await.ok();
+        skep_cluster_model::liveness::step("the node's description", config.executor.describe(&config.data_path_addr))
+            .await
+            .ok();
     let mut authority_changes = config.authority.subscribe();
     let current_authority = authority_changes.borrow_and_update().clone();
     let (condition, unready_reason) = check_readiness(config, worker.shared());
@@ -222,7 +222,8 @@ async fn check_managers(config: &AgentConfig, channel: Channel) -> Result<(), Se
         call_with_timeout(config, "the check of its release", client.get_root_ca(GetRootCaRequest {})).await?;
     // The rest of the check may wait for a leader. If there is none, the registration fails and says why.
     let limit = config.timing.scaled_millis(RESPONSE_TIMEOUT_MS);
-    let check = crate::liveness::waiting("a response of the leader", version::check_managers(&response, channel));
+    let check =
+        skep_cluster_model::liveness::waiting("a response of the leader", version::check_managers(&response, channel));
     config.env.clock.timeout(limit, check).await.unwrap_or(Ok(())).map_err(SessionError::TooOld)
 }
 
@@ -249,7 +250,8 @@ async fn send_heartbeats(
     let mut measured_tasks = Vec::new();
     loop {
         let task_usage =
-            crate::liveness::step("the tasks' resource usage", sampler.sample_task_usage(&measured_tasks)).await;
+            skep_cluster_model::liveness::step("the tasks' resource usage", sampler.sample_task_usage(&measured_tasks))
+                .await;
         let read_network_report = config.env.clock.timeout(NETWORK_REPORT_TIMEOUT, config.executor.network_report());
         let network_report = read_network_report.await.ok();
         let (session_id, busy_quarters) = (session_id.clone(), config.executor.busy_quarters());
@@ -450,7 +452,12 @@ async fn wait_for_description_change(
 ) -> SessionError {
     loop {
         config.env.clock.sleep(DESCRIBE_INTERVAL).await;
-        match crate::liveness::step("the node's description", config.executor.describe(&config.data_path_addr)).await {
+        match skep_cluster_model::liveness::step(
+            "the node's description",
+            config.executor.describe(&config.data_path_addr),
+        )
+        .await
+        {
             Ok(current_description) if Some(&current_description) != registered_description.as_ref() => {
                 return SessionError::Described;
             }
@@ -468,10 +475,10 @@ mod tests {
 
     use async_trait::async_trait;
     use futures::FutureExt;
+    use skep_cluster_model::env::{ManualClock, SystemRng};
 
     use super::*;
-    use crate::agent::ConnectError;
-    use crate::env::{ManualClock, SystemRng};
+    use crate::ConnectError;
 
     /// Always offers a better manager.
     struct Better;
@@ -492,7 +499,11 @@ mod tests {
     #[test]
     fn session_error_is_forbidden_for_removed_node_but_not_demoted_manager() {
         assert!(SessionError::from(Status::permission_denied("removed")).is_forbidden());
-        let demoted = crate::error::status_with_kind(tonic::Code::PermissionDenied, ErrorKind::NotAManager, "demoted");
+        let demoted = skep_cluster_model::error::status_with_kind(
+            tonic::Code::PermissionDenied,
+            ErrorKind::NotAManager,
+            "demoted",
+        );
         assert!(!SessionError::from(demoted).is_forbidden());
     }
 

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::{Executor, Usage};
+use skep_cluster_model::metrics::ServiceUsage;
+use skep_cluster_model::{Task, TaskId};
+
 use super::worker::LocalTasks;
-use crate::env::AgentEnv;
-use crate::executor::{Executor, Usage};
-use crate::metrics::ServiceUsage;
-use crate::model::{Task, TaskId};
 
 /// Sampling interval, independent of scrapes, so that a scrape does not have to read a thousand containers.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -64,8 +65,9 @@ impl UsageTotals {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::Annotations;
+
     use super::*;
-    use crate::model::Annotations;
 
     fn found(id: &str, cpu_ns: u64, memory_bytes: u64) -> (Arc<Task>, Usage) {
         let service_annotations = Annotations { name: "web".into(), ..Annotations::default() };

@@ -1,14 +1,13 @@
 //! The task state machine: a pure function from desired state, current state and observed container to the next action.
 
+use skep_cluster_model::executor::ContainerObservation;
+use skep_cluster_model::{ContainerStatus, PortStatus, Task, TaskReason, TaskState, TaskStatus};
 use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
-
-use crate::executor::ContainerObservation;
-use crate::model::{ContainerStatus, PortStatus, Task, TaskReason, TaskState, TaskStatus};
 
 /// The next action for a task.
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "an action is returned and used at once")]
-pub(crate) enum Action {
+pub enum Action {
     /// The task has reached a new state.
     Advance(TaskStatus),
     /// Pull the image and create the container.
@@ -36,12 +35,7 @@ pub(crate) enum Action {
 const PAUSED: &str = "paused";
 
 /// Decides the next action for `task`, whose status is the one reached on this node.
-pub(crate) fn decide_next_action(
-    task: &Task,
-    observation: &ContainerObservation,
-    network_ready: bool,
-    now_ns: i64,
-) -> Action {
+pub fn decide_next_action(task: &Task, observation: &ContainerObservation, network_ready: bool, now_ns: i64) -> Action {
     let state = task.state();
     let (desired_state, is_paused) = (task.desired_state, task.status.message == PAUSED);
     let advance_to = |state, message: &str, err: String| {
@@ -127,7 +121,7 @@ pub(super) fn exit_reason(observation: &ContainerObservation) -> TaskReason {
 }
 
 /// The status advanced to a later state, with the observed container details; `None` if the state is not later.
-pub(crate) fn advanced_task_status(
+pub fn advanced_task_status(
     task: &Task,
     observation: &ContainerObservation,
     state: TaskState,
@@ -149,7 +143,7 @@ pub(crate) fn advanced_task_status(
 
 /// The status of a task whose container runs, if the managers lack its process or what is at its mounts. Some clients wait only for the
 /// container, not for the health check.
-pub(crate) fn status_with_started_container(task: &Task, observation: &ContainerObservation) -> Option<TaskStatus> {
+pub fn status_with_started_container(task: &Task, observation: &ContainerObservation) -> Option<TaskStatus> {
     let (reported, observed) = (task.status.container.as_ref(), &observation.container);
     let is_reported = match task.state() {
         TaskState::Starting => reported.is_some_and(|it| (it.pid, &it.data) == (observed.pid, &observed.data)),

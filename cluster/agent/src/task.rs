@@ -8,6 +8,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::{ContainerObservation, Controller, ExecutorError};
+use skep_cluster_model::traces::{TRACED, traced};
+use skep_cluster_model::{
+    NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskCause, TaskReason, TaskReport, TaskState, TaskStatus,
+    blob_references,
+};
 use tokio::sync::watch;
 use tracing::field::Empty;
 
@@ -20,13 +27,6 @@ use super::reporter::Reporter;
 use super::retry_limit::RetryLimit;
 use super::secrets::{MissingBlob, SecretCache};
 use super::step::{Action, advanced_task_status, decide_next_action, exit_reason, status_with_started_container};
-use crate::env::Clock;
-use crate::executor::{ContainerObservation, Controller, ExecutorError};
-use crate::model::{
-    NOT_ADJUSTED, PREDEFINED_NETWORKS, PublishMode, Task, TaskCause, TaskReason, TaskReport, TaskState, TaskStatus,
-    blob_references,
-};
-use crate::traces::{TRACED, traced};
 
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -411,7 +411,7 @@ impl TaskManager {
         let controller = self.controller.clone();
         let span = tracing::info_span!(target: TRACED, "prepare", error = Empty);
         let prepare_result = tokio::select! {
-            prepare_result = traced(span, crate::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => prepare_result,
+            prepare_result = traced(span, skep_cluster_model::liveness::waiting("its image and container", controller.prepare(&registry_auth))) => prepare_result,
             unwanted = wait_for_stop_request(&mut self.desired) => return unwanted,
         };
         if prepare_result.is_ok() {
@@ -433,7 +433,10 @@ impl TaskManager {
         let span = tracing::info_span!(target: TRACED, "start", error = Empty);
         let start_result = traced(
             span,
-            crate::liveness::waiting("its container to start", self.controller.start(&mounted_secrets, lease_duration)),
+            skep_cluster_model::liveness::waiting(
+                "its container to start",
+                self.controller.start(&mounted_secrets, lease_duration),
+            ),
         )
         .await;
         if std::mem::replace(&mut self.was_started, true) {
@@ -628,7 +631,7 @@ impl TaskManager {
         let span = tracing::info_span!(target: TRACED, "stop", error = Empty);
         self.run_while_forwarding_lease(traced(
             span,
-            crate::liveness::waiting("its container to stop", self.controller.shutdown()),
+            skep_cluster_model::liveness::waiting("its container to stop", self.controller.shutdown()),
         ))
         .await
     }

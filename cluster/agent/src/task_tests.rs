@@ -2,11 +2,11 @@
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use skep_cluster_model::env::ManualClock;
+use skep_cluster_model::executor::{OpenedTunnel, TunnelOpenError};
+use skep_cluster_model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
 
 use super::*;
-use crate::env::ManualClock;
-use crate::executor::{OpenedTunnel, TunnelOpenError};
-use crate::model::{AssignedBlob, LogLine, LogOptions, NetworkAttachment, PortConfig, TaskSpec, TunnelEnd};
 
 /// A fake container that runs until it is stopped, then exits slowly and successfully.
 struct Slow {

@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use skep_cluster_api::log_broker_client::LogBrokerClient;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::{TunnelFailed, TunnelOpened};
+use skep_cluster_model::TunnelEnd;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::{Controller, Executor, OpenedTunnel, TunnelOpenError};
+use skep_cluster_model::tunnel::{self, SEND_QUEUE_DEPTH, tunnel_message};
+use skep_cluster_transport::ConnectionKind;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::ManagerLink;
-use crate::api::log_broker_client::LogBrokerClient;
-use crate::api::tunnel_part::Part;
-use crate::api::{TunnelFailed, TunnelOpened};
-use crate::env::Clock;
-use crate::executor::{Controller, Executor, OpenedTunnel, TunnelOpenError};
-use crate::model::TunnelEnd;
-use crate::transport::ConnectionKind;
-use crate::tunnel::{self, SEND_QUEUE_DEPTH, tunnel_message};
 
 /// How long a process has to read the remaining input of a disconnected client.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,12 +5,14 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skep_cluster_api::SessionMessage;
+use skep_cluster_model::executor::{Executor, ExecutorError, NodeNetwork};
+use skep_cluster_model::{Batch, Change, DATA_PATH_PORT_DEFAULT, NetworkKey, NetworkTables, Task, TaskId};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use super::AgentConfig;
 use super::assigned::{Assigned, OutOfSequence};
 use super::disk::WorkerStateDir;
 use super::drains::TaskDrainer;
@@ -18,11 +20,8 @@ use super::lease::Lease;
 use super::network::{self, AssignmentSetId, DataPlaneStatus};
 use super::reporter::Reporter;
 use super::secrets::SecretCache;
-use super::statistics;
 use super::task::{DesiredTask, Shared, TaskManager};
-use crate::api::SessionMessage;
-use crate::executor::{Executor, ExecutorError, NodeNetwork};
-use crate::model::{Batch, Change, DATA_PATH_PORT_DEFAULT, NetworkKey, NetworkTables, Task, TaskId};
+use super::{AgentConfig, statistics};
 
 /// The tasks on this node, for lookup by ID.
 #[derive(Debug, Clone, Default)]
@@ -106,7 +105,7 @@ impl Worker {
         let network = watch::Sender::new(None);
         let secrets = watch::Sender::new(SecretCache::default());
         let mut background_tasks = JoinSet::new();
-        background_tasks.spawn(crate::liveness::watch(
+        background_tasks.spawn(skep_cluster_model::liveness::watch(
             "network reconciler",
             network::reconcile_data_plane(
                 config.executor.clone(),
@@ -294,9 +293,9 @@ impl Worker {
         let controller = self.config.executor.controller(&task);
         let manager = TaskManager::new(Task::clone(&task), receiver, controller, self.shared.clone());
         let span = tracing::info_span!("task", task.id = %task.id, service.id = %task.service_id);
-        let task_handle = self
-            .running
-            .spawn(crate::liveness::watch("task manager", manager.run_until_task_removed()).instrument(span));
+        let task_handle = self.running.spawn(
+            skep_cluster_model::liveness::watch("task manager", manager.run_until_task_removed()).instrument(span),
+        );
         self.managed.insert(task.id.clone(), Managed { desired, task: task_handle });
     }
 

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_store::{AllocationLock, Store};
 use tokio_util::sync::CancellationToken;
 
 use crate::allocator::Allocator;
 use crate::ca::RootRotationReconciler;
-use crate::env::AgentEnv;
-use crate::inventory::SharedInventory;
 use crate::one_off::OneOffReaper;
 use crate::orchestrator::{Orchestrator, Reaper};
 use crate::reconciler::{ReconcileTiming, run_reconciler};
 use crate::scheduler::{HintSource, Rebalancer, Scheduler};
-use crate::store::{AllocationLock, Store};
-use crate::timing::Timing;
 use crate::volumes::VolumeReconciler;
+use crate::volumes::inventory::SharedInventory;
 
 /// Runs the reconcilers until `cancel_token` is cancelled or one of them ends, and returns when all have stopped. The allocation lock
 /// `allocation_lock` is shared with the control API. `hints` and `inventory` come from the nodes' reports.
-pub(crate) async fn run_leader(
+pub async fn run_leader(
     store: Arc<dyn Store>,
     allocation_lock: AllocationLock,
     hints: HintSource,

@@ -3,23 +3,18 @@
 //! The node starts the container when the client has attached, and stops it when the tunnel closes. The client then removes the
 //! job. If the client has died, the leader does.
 
+use skep_cluster_model::one_off::is_one_off;
+use skep_cluster_model::{Service, TaskState};
+use skep_cluster_store::{View, update};
 use skep_common::duration::SECOND_NS;
 
-pub use crate::model::one_off::{LABEL, is_one_off};
-use crate::model::{Service, Task, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{View, update};
 
 /// How long a client has to read why its task ended.
 const ENDED_GRACE_NS: i64 = 10 * SECOND_NS;
 /// How long a one-off task may be unable to start before its job is removed. A connected client gives up earlier.
 const BLOCKED_GRACE_NS: i64 = 120 * SECOND_NS;
 const CLOCK_ERROR_NS: i64 = 5 * BLOCKED_GRACE_NS;
-
-/// Whether this is a one-off task whose node is ready for the client's tunnel.
-pub fn awaits_client(task: &Task) -> bool {
-    is_one_off(&task.service_annotations) && task.state() == TaskState::Starting
-}
 
 /// Removes the one-off jobs that their clients have left behind.
 pub(crate) struct OneOffReaper;
@@ -63,10 +58,12 @@ fn removal_time_ns(view: &View, job: &Service) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::one_off::LABEL;
+    use skep_cluster_model::{Mode, ReplicatedJob, Task};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Mode, ReplicatedJob};
-    use crate::store::create;
 
     /// Whether the job is removed after a second, a minute and an hour.
     fn removals(label: &str, state: TaskState, desired_state: TaskState, error: &str) -> [bool; 3] {

@@ -5,26 +5,25 @@
 //! commits after a pause, or after a service change, skip the debounce because a user is waiting for them. After a
 //! conflict it calls the reconciler again with the newest view, so a reconciler need not know about other writers.
 //!
-//! A reconciler may cache which objects need no attention until they change ([`crate::store::ChangeReader`]). **Invariant:**
+//! A reconciler may cache which objects need no attention until they change ([`skep_cluster_store::ChangeReader`]). **Invariant:**
 //! no cached state affects its decisions: a new leader's reconciler, which starts empty, decides the same.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use skep_cluster_api::{self as api, Object, StoreAction, StoreTransaction, object, store_action};
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::liveness;
+use skep_cluster_store::{
+    AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
+    batch_into_transactions,
+};
 use skep_common::duration::nanoseconds;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::api;
-use crate::api::{Object, StoreAction, StoreTransaction, object, store_action};
-use crate::env::{AgentEnv, Clock};
-use crate::error::format_error_chain;
-use crate::inventory::SharedInventory;
-use crate::liveness;
-use crate::store::{
-    AllocationLock, DebounceBypass, ProposeError, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View,
-    batch_into_transactions,
-};
+use crate::volumes::inventory::SharedInventory;
 
 /// A wall clock gain of this much between two decisions counts as a clock jump.
 const CLOCK_JUMP_THRESHOLD: Duration = Duration::from_secs(1);
@@ -38,7 +37,7 @@ pub(crate) type IdSource<'a> = &'a mut dyn FnMut() -> String;
 
 /// The changes that a reconciler wants, and when to call it again if nothing changes before.
 #[derive(Debug, Default)]
-pub(crate) struct Decision {
+pub struct Decision {
     /// Groups of actions, each applied atomically. One that is longer than [`TRANSACTION_ACTIONS_MAX`] is committed alone.
     pub changes: Vec<Vec<StoreAction>>,
     /// When to call the reconciler again, in nanoseconds since the epoch. If `None`, it is called only when the store changes.
@@ -64,7 +63,7 @@ impl Decision {
 }
 
 /// Reconciles one aspect of the swarm.
-pub(crate) trait Reconciler: Send + 'static {
+pub trait Reconciler: Send + 'static {
     /// The reconciler's name in log messages.
     fn name(&self) -> &'static str;
 

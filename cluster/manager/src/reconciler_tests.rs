@@ -4,12 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use async_trait::async_trait;
 use prost::Message;
+use skep_cluster_model::Node;
+use skep_cluster_model::env::{ManualClock, SystemRng};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{create, update};
 use skep_test_support::slow;
 
 use super::*;
-use crate::env::{ManualClock, SystemRng};
-use crate::model::Node;
-use crate::store::{MemoryStore, create, update};
 
 /// A store that rejects oversized transactions, as a real log does.
 struct Narrow(MemoryStore);
@@ -279,7 +280,7 @@ async fn reconciler_runs_without_debounce_after_service_create_and_the_next_comm
         world.add_node(id).await;
     }
     let before = world.decisions();
-    let service = crate::model::Service { id: "web".into(), ..Default::default() };
+    let service = skep_cluster_model::Service { id: "web".into(), ..Default::default() };
     world.store.propose(vec![create(service)]).await.unwrap();
     // Less than the debounce time.
     world.pass(10).await;

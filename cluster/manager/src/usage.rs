@@ -4,18 +4,17 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use skep_cluster_api::TaskUsage;
+use skep_cluster_model::{NodeId, TaskId};
+use skep_cluster_store::View;
 use tokio::sync::watch;
-
-use crate::api::TaskUsage;
-use crate::model::{NodeId, TaskId};
-use crate::store::View;
 
 /// Task resource usage, by node.
 pub(crate) type UsageByNode = BTreeMap<NodeId, BTreeMap<TaskId, TaskUsage>>;
 
 /// Passes the task usage that nodes report to the subscribed clients. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct UsageHub(Arc<Inner>);
+pub struct UsageHub(Arc<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -26,7 +25,7 @@ struct Inner {
 
 /// A subscription, which ends when it is dropped.
 #[derive(Debug)]
-pub(crate) struct UsageSubscription(UsageHub);
+pub struct UsageSubscription(UsageHub);
 
 /// Keeps only a node's reports about its own tasks.
 pub(crate) fn filter_usage_by_node(
@@ -41,7 +40,7 @@ pub(crate) fn filter_usage_by_node(
 
 impl UsageHub {
     /// Adds a subscriber.
-    pub(crate) fn subscribe(&self) -> UsageSubscription {
+    pub fn subscribe(&self) -> UsageSubscription {
         self.0.lookers.send_if_modified(|subscriber_count| {
             *subscriber_count += 1;
             *subscriber_count == 1
@@ -70,7 +69,7 @@ impl UsageHub {
 
 impl UsageSubscription {
     /// The latest task usage report of each node.
-    pub(crate) fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
+    pub fn latest_reports(&self) -> MutexGuard<'_, UsageByNode> {
         self.0.latest_reports()
     }
 }
@@ -90,10 +89,11 @@ impl Drop for UsageSubscription {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::Task;
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::Task;
-    use crate::store::create;
 
     #[test]
     fn task_usage_is_stored_only_while_a_client_subscribes_and_only_from_the_node_of_the_task() {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use prost::Message;
+use skep_cluster_api::{ListTasksResponse, Task, WatchServiceResponse, WatchSwarmResponse};
 
-use crate::api::{ListTasksResponse, Task, WatchServiceResponse, WatchSwarmResponse};
 use crate::error::Error;
-use crate::model;
+use crate::objects as model;
 
 /// The maximum bytes of tasks in a chunk, not counting its last task.
 const PART_BYTES: usize = 4 << 20;
@@ -17,7 +17,7 @@ const PART_BYTES: usize = 4 << 20;
 type ResponseStream<T> = BoxStream<'static, Result<T, Error>>;
 
 /// A response whose tasks may continue in further chunks.
-pub(crate) trait Chunked: Default + Send + 'static {
+pub trait Chunked: Default + Send + 'static {
     /// The tasks in this response.
     fn tasks(&mut self) -> &mut Vec<Task>;
 
@@ -48,7 +48,7 @@ macro_rules! parted {
 parted! { ListTasksResponse WatchServiceResponse WatchSwarmResponse }
 
 /// One page of the tasks whose ID follows `cursor`, in ID order.
-pub(crate) fn page_of_tasks<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, cursor: &str) -> ListTasksResponse {
+pub fn page_of_tasks<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>>, cursor: &str) -> ListTasksResponse {
     let is_after_cursor = |task: &&Arc<model::Task>| task.id.as_str() > cursor;
     let mut remaining_tasks: Vec<&Arc<model::Task>> = tasks.filter(is_after_cursor).collect();
     remaining_tasks.sort_unstable_by_key(|task| &task.id);
@@ -66,7 +66,7 @@ pub(crate) fn page_of_tasks<'a>(tasks: impl Iterator<Item = &'a Arc<model::Task>
 }
 
 /// Splits each response into chunks.
-pub(crate) fn split_responses<T: Chunked>(responses: ResponseStream<T>) -> ResponseStream<T> {
+pub fn split_responses<T: Chunked>(responses: ResponseStream<T>) -> ResponseStream<T> {
     responses
         .map_ok(|response| stream::iter(into_chunks(response).into_iter().map(Ok::<T, Error>)))
         .try_flatten()
@@ -89,7 +89,7 @@ fn into_chunks<T: Chunked>(mut chunk: T) -> Vec<T> {
 }
 
 /// Reassembles the responses that [`split_responses`] divided. A response whose last chunk never arrives is dropped.
-pub(crate) fn reassemble_responses<T: Chunked>(chunks: ResponseStream<T>) -> ResponseStream<T> {
+pub fn reassemble_responses<T: Chunked>(chunks: ResponseStream<T>) -> ResponseStream<T> {
     let next_response = |mut chunks: ResponseStream<T>| async move {
         let Some(mut response) = chunks.try_next().await? else { return Ok(None) };
         while *response.more() {
@@ -103,8 +103,9 @@ pub(crate) fn reassemble_responses<T: Chunked>(chunks: ResponseStream<T>) -> Res
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::Service;
+
     use super::*;
-    use crate::api::Service;
 
     fn task(number: usize, bytes: usize) -> model::Task {
         let mut task = model::Task { id: format!("t{number:03}").into(), ..model::Task::default() };

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
+use skep_cluster_api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeProbe};
+
 use crate::catalog::replacement_identity;
 use crate::error::Error;
-use crate::model::{Task, TaskReason, TaskState, is_directory};
+use crate::{Task, TaskReason, TaskState, is_directory};
 
 /// The amount added to a volume's generation counter when the leader probes the volume. Each local backup adds only one, so this large step
 /// keeps a stale copy from catching up and appearing current.
@@ -79,7 +80,7 @@ fn find_problem(expected_data: &DataExpectation, local_data: &LocalData) -> Data
 }
 
 /// Whether an operator has replaced the volume data `old` with `new`, and has not undone that.
-pub(crate) fn replaces(new: &DataIdentity, old: &DataIdentity) -> bool {
+pub fn replaces(new: &DataIdentity, old: &DataIdentity) -> bool {
     new.replaced_ids.contains(&old.id) && (!old.replaced_ids.contains(&new.id) || new.generation > old.generation)
 }
 
@@ -125,17 +126,17 @@ pub fn restore_advice(name: &str, host: Option<&str>) -> String {
     }
 }
 
-pub(crate) fn use_command(volume: &str, host: &str) -> String {
+pub fn use_command(volume: &str, host: &str) -> String {
     format!("`skep volume use-existing {volume} --from {host}`")
 }
 
 /// Formats the `skep volume accept-loss` command for `volume` on `host`, in backticks, for use in a message to the user.
-pub(crate) fn accept_command(volume: &str, host: &str) -> String {
+pub fn accept_command(volume: &str, host: &str) -> String {
     format!("`skep volume accept-loss {volume} --from {host}`")
 }
 
 /// Whether the scheduler or the node keeps the task from starting because of its volume data.
-pub(crate) fn waits_for_data(task: &Task) -> bool {
+pub fn waits_for_data(task: &Task) -> bool {
     task.is_desired_to_run()
         && task.state() < TaskState::Running
         && task.error_reason() == Some(TaskReason::DataUnavailable)

@@ -44,14 +44,14 @@ pub trait Clock: Debug + Send + Sync + 'static {
 /// A timeout expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("deadline has elapsed")]
-pub(crate) struct Elapsed;
+pub struct Elapsed;
 
 impl dyn Clock {
     /// Runs `future` with a timeout, and drops it if `time_limit` expires.
     ///
     /// # Errors
     /// If the timeout expires.
-    pub(crate) async fn timeout<W: Future>(&self, time_limit: Duration, future: W) -> Result<W::Output, Elapsed> {
+    pub async fn timeout<W: Future>(&self, time_limit: Duration, future: W) -> Result<W::Output, Elapsed> {
         let timer = self.sleep(time_limit);
         // Biased: work that finished in time counts, even if it is polled only after the deadline.
         tokio::select! {
@@ -91,7 +91,7 @@ pub trait Threads: Debug + Send + Sync + 'static {
 }
 
 /// Passes `work` to `spawn` at once and returns a receiver for its result, which fails if the work does not complete.
-pub(crate) fn spawn_with_result_channel<T: Send + 'static>(
+pub fn spawn_with_result_channel<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     spawn: impl FnOnce(Work),
 ) -> oneshot::Receiver<T> {
@@ -129,7 +129,7 @@ impl AgentEnv {
     }
 
     /// The registry of the agent's loops and failed optional features.
-    pub(crate) fn liveness(&self) -> &Liveness {
+    pub fn liveness(&self) -> &Liveness {
         &self.measures.liveness
     }
 
@@ -137,7 +137,7 @@ impl AgentEnv {
     ///
     /// # Errors
     /// If the work did not complete because the runtime is shutting down.
-    pub(crate) async fn run_blocking<T: Send + 'static>(
+    pub async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, oneshot::error::RecvError> {
@@ -147,15 +147,15 @@ impl AgentEnv {
     }
 
     /// A simulated environment.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn simulated(clock: Arc<dyn Clock>, rng: Arc<dyn Random>) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn simulated(clock: Arc<dyn Clock>, rng: Arc<dyn Random>) -> Self {
         Self { clock, random: rng, threads: Arc::new(InlineThreads), measures: AgentMetrics::default() }
     }
 }
 
 /// The system's clocks.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SystemClock;
+pub struct SystemClock;
 
 #[expect(clippy::disallowed_methods, reason = "this is the clock that is handed in")]
 impl Clock for SystemClock {
@@ -189,7 +189,7 @@ impl Clock for SystemClock {
 
 /// The system's random number generator.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SystemRng;
+pub struct SystemRng;
 
 impl Random for SystemRng {
     fn number(&self) -> u64 {
@@ -207,12 +207,12 @@ impl Threads for SystemThreads {
     }
 }
 
-#[cfg(any(test, feature = "sim"))]
+#[cfg(any(test, feature = "testing"))]
 use by_hand::InlineThreads;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use by_hand::{ManualClock, SeededRng};
+#[cfg(any(test, feature = "testing"))]
+pub use by_hand::{ManualClock, SeededRng};
 
-#[cfg(any(test, feature = "sim"))]
+#[cfg(any(test, feature = "testing"))]
 mod by_hand {
     use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -232,11 +232,11 @@ mod by_hand {
 
     /// A deterministic RNG (splitmix64): the same seed yields the same numbers.
     #[derive(Debug)]
-    pub(crate) struct SeededRng(AtomicU64);
+    pub struct SeededRng(AtomicU64);
 
     impl SeededRng {
         /// Creates a generator from `seed`.
-        pub(crate) fn new(seed: u64) -> Self {
+        pub fn new(seed: u64) -> Self {
             Self(AtomicU64::new(seed))
         }
     }
@@ -258,7 +258,7 @@ mod by_hand {
 
     /// A clock that only moves when a test advances it. Clones share the time.
     #[derive(Debug, Clone)]
-    pub(crate) struct ManualClock {
+    pub struct ManualClock {
         time: Arc<watch::Sender<ManualTime>>,
         base: Instant,
     }
@@ -270,13 +270,13 @@ mod by_hand {
             reason = "an Instant can only be created from the system clock; only \
                          elapsed time is exposed"
         )]
-        pub(crate) fn starting_at(time_ns: u64) -> Self {
+        pub fn starting_at(time_ns: u64) -> Self {
             let time = ManualTime { wall: UNIX_EPOCH + Duration::from_nanos(time_ns), passed: Duration::ZERO };
             Self { time: Arc::new(watch::Sender::new(time)), base: Instant::now() }
         }
 
         /// Advances both the monotonic and the wall clock, and wakes the sleepers that are due.
-        pub(crate) fn advance(&self, duration: Duration) {
+        pub fn advance(&self, duration: Duration) {
             self.time.send_modify(|time| {
                 time.wall += duration;
                 time.passed += duration;
@@ -284,7 +284,7 @@ mod by_hand {
         }
 
         /// Sets the wall clock without advancing the monotonic one.
-        pub(crate) fn set_wall_clock(&self, wall_time: SystemTime) {
+        pub fn set_wall_clock(&self, wall_time: SystemTime) {
             self.time.send_modify(|time| time.wall = wall_time);
         }
 

@@ -9,11 +9,11 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 /// Name of the metadata entry that carries [`ErrorKind::name`].
-pub(crate) const KIND_METADATA: &str = "skep-error-kind";
+pub const KIND_METADATA: &str = "skep-error-kind";
 /// The metadata entry that marks an error after which nothing can have changed, so a proxy may resend the request.
-pub(crate) const UNTOUCHED_METADATA: &str = "skep-untouched";
+pub const UNTOUCHED_METADATA: &str = "skep-untouched";
 /// Docker's message for a lost quorum, and how to recover.
-pub(crate) const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
+pub const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. \
                                     Make sure more than half of the managers are online. If they are lost for good, run \
                                     \"skep swarm recover\" on one that is left.";
 
@@ -33,7 +33,7 @@ impl Error {
     }
 
     /// Marks this error as raised before anything was changed.
-    pub(crate) fn mark_safe_to_resend(self) -> Self {
+    pub fn mark_safe_to_resend(self) -> Self {
         Self { untouched: true, ..self }
     }
 
@@ -52,27 +52,27 @@ impl Error {
         self.kind.is_retryable()
     }
 
-    pub(crate) fn not_found(message: impl Into<String>) -> Self {
+    pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::NotFound, message)
     }
 
-    pub(crate) fn conflict(message: impl Into<String>) -> Self {
+    pub fn conflict(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Conflict, message)
     }
 
-    pub(crate) fn in_use(message: impl Into<String>) -> Self {
+    pub fn in_use(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::InUse, message)
     }
 
-    pub(crate) fn bad_argument(message: impl Into<String>) -> Self {
+    pub fn bad_argument(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::BadArgument, message)
     }
 
-    pub(crate) fn forbidden(message: impl Into<String>) -> Self {
+    pub fn forbidden(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::Forbidden, message)
     }
 
-    pub(crate) fn not_supported(message: impl Into<String>) -> Self {
+    pub fn not_supported(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::NotSupported, message)
     }
 }
@@ -102,7 +102,7 @@ impl From<Status> for Error {
 }
 
 /// The error message for a node that was removed.
-pub(crate) fn node_removed_message(node_id: &str) -> String {
+pub fn node_removed_message(node_id: &str) -> String {
     format!(
         "node {node_id} was removed from the swarm: run \"skep swarm leave --force\" there, and join it again if it is to come \
          back"
@@ -110,7 +110,7 @@ pub(crate) fn node_removed_message(node_id: &str) -> String {
 }
 
 /// An error with all its causes in one line.
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
@@ -124,14 +124,14 @@ pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
 }
 
 /// A gRPC status with a code other than the kind's default.
-pub(crate) fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<String>) -> Status {
+pub fn status_with_kind(code: Code, kind: ErrorKind, message: impl Into<String>) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(KIND_METADATA, MetadataValue::from_static(kind.name()));
     Status::with_metadata(code, message, metadata)
 }
 
 /// Returns the `ErrorKind` named in the metadata of a gRPC status. If there is none, derives the kind from the gRPC status code.
-pub(crate) fn error_kind_of_status(status: &Status) -> ErrorKind {
+pub fn error_kind_of_status(status: &Status) -> ErrorKind {
     let kind_name = status.metadata().get(KIND_METADATA).and_then(|value| value.to_str().ok());
     kind_name.and_then(ErrorKind::from_name).unwrap_or_else(|| match status.code() {
         Code::NotFound => ErrorKind::NotFound,
@@ -167,6 +167,12 @@ fn grpc_code_for_kind(kind: ErrorKind) -> Code {
         ErrorKind::NotSupported => Code::Unimplemented,
         ErrorKind::Timeout => Code::DeadlineExceeded,
         ErrorKind::Internal => Code::Internal,
+    }
+}
+
+impl From<Error> for skep_common::error::Error {
+    fn from(error: Error) -> Self {
+        Self::wrap(error.kind(), error)
     }
 }
 

@@ -107,7 +107,7 @@ impl Liveness {
     }
 
     /// The stalled loops by name, with what each waits for.
-    pub(crate) fn stalled_loops(&self) -> BTreeMap<String, String> {
+    pub fn stalled_loops(&self) -> BTreeMap<String, String> {
         self.stalls().into_iter().map(|stall| (stall.name, stall.waits_for)).collect()
     }
 
@@ -134,7 +134,7 @@ impl Liveness {
         self.0.has_storage_error.load(SeqCst)
     }
 
-    pub(crate) fn set_storage_error(&self, has_error: bool) {
+    pub fn set_storage_error(&self, has_error: bool) {
         self.0.has_storage_error.store(has_error, SeqCst);
     }
 
@@ -167,7 +167,7 @@ impl Liveness {
 
 /// Monitors `future` for stalls, using the same `Liveness` registry as the calling async task. Has no effect if the caller is not itself
 /// monitored.
-pub(crate) fn watch<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
+pub fn watch<F: Future>(name: &'static str, future: F) -> impl Future<Output = F::Output> {
     CURRENT.try_with(|(liveness, _)| liveness.clone()).unwrap_or_default().watch(name, future)
 }
 

@@ -25,7 +25,7 @@ const LATENCIES: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25
 
 /// The resource usage of a service's containers on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct ServiceUsage {
+pub struct ServiceUsage {
     /// Number of running containers.
     pub containers: u64,
     /// The containers' total resource usage. Memory covers running containers only, while the other values include containers that are
@@ -42,7 +42,7 @@ pub struct AgentMetrics {
     drift: Counter,
     /// Container resource usage by service name, or `None` if container metrics are disabled.
     containers: Option<Arc<Mutex<BTreeMap<String, ServiceUsage>>>>,
-    pub(crate) liveness: crate::liveness::Liveness,
+    pub liveness: crate::liveness::Liveness,
 }
 
 impl Default for AgentMetrics {
@@ -70,28 +70,28 @@ impl AgentMetrics {
     }
 
     /// Records how long a reconciler took to decide.
-    pub(crate) fn record_reconcile_latency(&self, reconciler: &str, elapsed: Duration) {
+    pub fn record_reconcile_latency(&self, reconciler: &str, elapsed: Duration) {
         self.decisions.get_or_create(&[("brain", reconciler.to_owned())]).observe(elapsed.as_secs_f64());
     }
 
     /// Records the latency of a transaction that was committed and applied locally.
-    pub(crate) fn record_commit_latency(&self, elapsed: Duration) {
+    pub fn record_commit_latency(&self, elapsed: Duration) {
         self.commits.observe(elapsed.as_secs_f64());
     }
 
     /// Records that the node's networks were applied or checked; `drift_count` is the number of outside changes repaired.
-    pub(crate) fn observe_network_apply(&self, elapsed: Duration, drift_count: usize) {
+    pub fn observe_network_apply(&self, elapsed: Duration, drift_count: usize) {
         self.networks.observe(elapsed.as_secs_f64());
         self.drift.inc_by(drift_count as u64);
     }
 
     /// Whether container metrics are enabled.
-    pub(crate) fn has_container_metrics(&self) -> bool {
+    pub fn has_container_metrics(&self) -> bool {
         self.containers.is_some()
     }
 
     /// Sets the current container resource usage, by service.
-    pub(crate) fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
+    pub fn set_service_usage(&self, services: BTreeMap<String, ServiceUsage>) {
         if let Some(stored_usage) = &self.containers {
             *stored_usage.lock().unwrap_or_else(PoisonError::into_inner) = services;
         }
@@ -164,14 +164,14 @@ fn register_service_metrics(services: &BTreeMap<String, ServiceUsage>, registry:
 }
 
 /// Registers a gauge; `name_and_help` is its name and help text.
-pub(crate) fn register_gauge(registry: &mut Registry, name_and_help: (&str, &str), value: u64) {
+pub fn register_gauge(registry: &mut Registry, name_and_help: (&str, &str), value: u64) {
     let gauge = IntGauge::default();
     gauge.set(value);
     registry.register(name_and_help.0, name_and_help.1, gauge);
 }
 
 /// Registers a gauge with one value for each value of a label.
-pub(crate) fn register_gauges(
+pub fn register_gauges(
     registry: &mut Registry,
     name_and_help: (&str, &str),
     label: &'static str,

@@ -3,13 +3,13 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
+use skep_cluster_api::route_settings_client::RouteSettingsClient;
+use skep_cluster_api::routes_client::RoutesClient;
+use skep_cluster_api::{self as api, GetProxyOptionsRequest, ListRefusedPortsRequest, Object, ObjectDetails, object};
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Response};
 
-use crate::api::route_settings_client::RouteSettingsClient;
-use crate::api::routes_client::RoutesClient;
-use crate::api::{self, GetProxyOptionsRequest, ListRefusedPortsRequest, Object, ObjectDetails, object};
 use crate::migrate::views::{self, DATA_LABEL_PREFIX, ERROR_LABEL, WAITS_FOR_LABEL, WAITS_OUT_LABEL};
 
 const WARNING_METADATA: &str = "skep-warning-bin";
@@ -47,7 +47,7 @@ pub(crate) fn add_task_labels(task: &mut api::Task) {
 }
 
 /// Moves an object's details to where a manager of 0.3.0 stores them.
-pub(crate) fn to_stored_form(object: &mut Object) {
+pub fn to_stored_form(object: &mut Object) {
     let mut details = ObjectDetails::default();
     match &mut object.object {
         Some(object::Object::Task(task)) => {
@@ -74,7 +74,7 @@ pub(crate) fn to_stored_form(object: &mut Object) {
 }
 
 /// Repeats the warnings of a response in its headers, where a client of 0.3.0 reads them.
-pub(crate) fn write_warnings<T>(mut response: Response<T>, field: impl Fn(&T) -> &[String]) -> Response<T> {
+pub fn write_warnings<T>(mut response: Response<T>, field: impl Fn(&T) -> &[String]) -> Response<T> {
     for warning in field(response.get_ref()).to_vec().iter().take(WARNINGS_MAX) {
         let text = &warning.as_bytes()[..warning.len().min(WARNING_BYTES_MAX)];
         response.metadata_mut().append_bin(WARNING_METADATA, MetadataValue::from_bytes(text));
@@ -83,7 +83,7 @@ pub(crate) fn write_warnings<T>(mut response: Response<T>, field: impl Fn(&T) ->
 }
 
 /// Takes the warnings from the headers if the response has none, as from a leader of 0.3.0.
-pub(crate) fn read_warnings<T>(mut response: Response<T>, field: impl Fn(&mut T) -> &mut Vec<String>) -> Response<T> {
+pub fn read_warnings<T>(mut response: Response<T>, field: impl Fn(&mut T) -> &mut Vec<String>) -> Response<T> {
     let texts = response.metadata().get_all_bin(WARNING_METADATA).iter().filter_map(|text| text.to_bytes().ok());
     let texts = texts.map(|text| String::from_utf8_lossy(&text).into_owned()).collect();
     let warnings = field(response.get_mut());
@@ -96,13 +96,6 @@ pub(crate) fn read_warnings<T>(mut response: Response<T>, field: impl Fn(&mut T)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::migrate::tests::{RELEASED_LABELS, waiting_task};
-
-    #[test]
-    fn task_for_an_agent_has_the_labels_of_0_3_0() {
-        let labels = api::Task::from(waiting_task()).annotations.unwrap().labels;
-        assert_eq!(Vec::from_iter(labels.iter().map(|(key, value)| (&**key, &**value))), RELEASED_LABELS);
-    }
 
     #[test]
     fn warnings_reach_a_client_through_the_headers_alone_and_are_not_doubled() {

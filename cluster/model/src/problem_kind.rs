@@ -58,13 +58,13 @@ macro_rules! kinds {
             }
 
             /// How long a problem must last before it is alerted.
-            pub(crate) fn default_delay_ns(self) -> i64 {
+            pub fn default_delay_ns(self) -> i64 {
                 let seconds: i64 = match self { $(Self::$variant => $delay_seconds,)* };
                 seconds * SECOND_NS
             }
 
             /// The default value at which a problem is reported, if this kind has a threshold.
-            pub(crate) fn default_threshold(self) -> Option<(u64, Unit)> {
+            pub fn default_threshold(self) -> Option<(u64, Unit)> {
                 match self { $(Self::$variant => $threshold,)* }
             }
         }
@@ -87,7 +87,7 @@ kinds! {
     VolumeData "volume-data", 0, None, "a volume does not have the data that its service needs";
     ServiceDown "service-down", 120, None, "no task of a service runs";
     ServiceDegraded "service-degraded", 120, None, "some tasks of a service do not run";
-    CrashLoop "crash-loop", 120, Some((crate::model::CRASH_LOOP_FAILURES, Unit::Failures)), "a service's tasks keep failing";
+    CrashLoop "crash-loop", 120, Some((crate::CRASH_LOOP_FAILURES, Unit::Failures)), "a service's tasks keep failing";
     OutOfMemory "out-of-memory", 120, Some((600, Unit::Seconds)), "a process of a task was recently killed for lack of memory";
     UpdateFailed "update-failed", 0, None, "an update has paused, or was rolled back automatically";
     UpdateWaiting "update-waiting", 120, Some((600, Unit::Seconds)), "an update or a release cannot continue by itself";
@@ -110,7 +110,7 @@ impl Kind {
     ///
     /// # Errors
     /// If the kind has no threshold, or the value is out of range.
-    pub(crate) fn check_threshold(self, value: u64) -> Result<(), String> {
+    pub fn check_threshold(self, value: u64) -> Result<(), String> {
         let (_, unit) = self.default_threshold().ok_or_else(|| format!("{self} has no threshold, only a delay"))?;
         match (1..=unit.max()).contains(&value) {
             true => Ok(()),

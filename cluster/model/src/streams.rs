@@ -13,19 +13,19 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
 /// The running stream tasks. Each ends when its own token is cancelled; [`StreamTasks::wait_or_abort_all`] waits for that.
 #[derive(Debug)]
-pub(crate) struct StreamTasks {
+pub struct StreamTasks {
     running: Mutex<JoinSet<()>>,
     clock: Arc<dyn Clock>,
 }
 
 impl StreamTasks {
     /// Creates an empty set of stream tasks.
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { running: Mutex::default(), clock }
     }
 
     /// Spawns and tracks a task that feeds a streaming response.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
         // Box the future, or tokio's task machinery would be monomorphized for each future type.
@@ -33,7 +33,7 @@ impl StreamTasks {
     }
 
     /// Returns when all tasks have ended. Those that do not do so by themselves are aborted.
-    pub(crate) async fn wait_or_abort_all(&self) {
+    pub async fn wait_or_abort_all(&self) {
         let mut tasks = std::mem::take(&mut *self.running.lock().unwrap_or_else(PoisonError::into_inner));
         let join_all_tasks = async { while tasks.join_next().await.is_some() {} };
         if self.clock.timeout(SHUTDOWN_GRACE, join_all_tasks).await.is_err() {

@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures::future::{join, maybe_done};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::{TunnelFailed, TunnelOpened, TunnelPart};
 use skep_common::ErrorKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tonic::Status;
 
-use crate::api::tunnel_part::Part;
-use crate::api::{TunnelFailed, TunnelOpened, TunnelPart};
 use crate::error::Error;
 
 /// The flow control window: maximum unacknowledged bytes per direction. Part of the protocol.
@@ -26,7 +26,7 @@ const WINDOW: usize = 1 << 20;
 /// The maximum size of one read, in bytes.
 const READ_SIZE: usize = 32 << 10;
 /// Capacity of the outgoing message queue.
-pub(crate) const SEND_QUEUE_DEPTH: usize = 8;
+pub const SEND_QUEUE_DEPTH: usize = 8;
 
 /// Why a tunnel could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -48,8 +48,8 @@ pub enum OpenError {
 pub struct Tunnel {
     /// Information about the remote end.
     pub opened: TunnelOpened,
-    pub(crate) parts: BoxStream<'static, Result<TunnelPart, Status>>,
-    pub(crate) sender: mpsc::Sender<TunnelPart>,
+    pub parts: BoxStream<'static, Result<TunnelPart, Status>>,
+    pub sender: mpsc::Sender<TunnelPart>,
 }
 
 impl std::fmt::Debug for Tunnel {
@@ -116,7 +116,7 @@ impl Tunnel {
 }
 
 /// Wraps a payload in a tunnel message.
-pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
+pub fn tunnel_message(part: Part) -> TunnelPart {
     TunnelPart { part: Some(part) }
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn tunnel_message(part: Part) -> TunnelPart {
 ///
 /// # Errors
 /// The other side disconnected before both directions had ended.
-pub(crate) async fn relay_bytes<F: Future<Output = ()> + Send>(
+pub async fn relay_bytes<F: Future<Output = ()> + Send>(
     io: impl AsyncRead + AsyncWrite + Send,
     mut parts: impl Stream<Item = Result<TunnelPart, Status>> + Unpin + Send,
     sender: mpsc::Sender<TunnelPart>,
@@ -284,6 +284,15 @@ async fn receive_messages<F: Future<Output = ()> + Send>(
             Some(Part::Failed(failure)) => return Err(Error::conflict(failure.message)),
             // A message type from a newer release.
             _ => {}
+        }
+    }
+}
+
+impl From<OpenError> for skep_common::error::Error {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Refused { exit_code, .. } => Self::wrap(ErrorKind::Conflict, error).with_exit_code(exit_code),
+            OpenError::Swarm(error) => error.into(),
         }
     }
 }

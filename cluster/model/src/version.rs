@@ -2,17 +2,17 @@
 //!
 //! `previous_release` has what a node does for that earlier level. Stored data of any level is converted by `migrate`.
 
+use skep_cluster_api::GetRootCaResponse;
 use skep_common::{ErrorKind, release};
 use tonic::transport::Channel;
 
-use crate::api::GetRootCaResponse;
 use crate::error::Error;
 use crate::previous_release;
 
 /// The level of this release.
-pub(crate) const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 5;
 /// The level of [`release::PREVIOUS`].
-pub(crate) const PREVIOUS_LEVEL: u32 = LEVEL - 1;
+pub const PREVIOUS_LEVEL: u32 = LEVEL - 1;
 
 /// Whether this release refuses a node that reports `level`.
 pub fn is_too_old(level: u32) -> bool {
@@ -28,7 +28,7 @@ pub fn refusal(subject: &str) -> Error {
 }
 
 /// Refuses a swarm whose managers are too old. `response` has come from the manager at the other end of `channel`.
-pub(crate) async fn check_managers(response: &GetRootCaResponse, channel: Channel) -> Result<(), Error> {
+pub async fn check_managers(response: &GetRootCaResponse, channel: Channel) -> Result<(), Error> {
     // No manager is older than the swarm's level. A swarm that was stopped for its upgrade still has its old level, though.
     if is_too_old(response.swarm_level) && previous_release::is_manager_older(channel).await {
         return Err(refusal("a manager of the swarm runs"));

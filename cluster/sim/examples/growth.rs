@@ -8,7 +8,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use skep_cluster::sim::{Large, Traffic};
+use skep_cluster_sim::{Large, Traffic};
 
 const SIZES: [usize; 3] = [10, 100, 1000];
 /// Tasks of each service, and services for each node.

@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use skep_cluster::sim::managers::live;
+use skep_cluster_sim::managers::live;
 use tracing_subscriber::EnvFilter;
 
 /// Seeded randomness for tokio and the hash maps of std.

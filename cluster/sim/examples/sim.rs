@@ -9,8 +9,9 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use skep_cluster::model::{NodeAvailability, UpdateConfig};
-use skep_cluster::sim::{Fate, World, image, on_network, published, replicated, scale};
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated, scale};
+use skep_cluster_model::{NodeAvailability, UpdateConfig};
+use skep_cluster_sim::World;
 
 /// The number of rounds within which the swarm must converge.
 const CONVERGENCE_ROUNDS: usize = 3600;

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::FutureExt;
+use skep_cluster_api::{
+    DataFinding, DataIdentity, DataProbeResult, FoundMount, FoundVolume, KeptVolumes, MountedData, Storage,
+    VolumeStepResult,
+};
+use skep_cluster_manager::volumes::inventory::collector::Collector;
+use skep_cluster_manager::volumes::probes::{Probe, ProbePlanner};
+use skep_cluster_model::data_guard::{self, LocalData};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Cluster, Task, TaskCause, TaskReport, TaskState};
+use skep_cluster_store::{View, update};
 
 use super::World;
-use crate::api::{DataFinding, DataIdentity, DataProbeResult, VolumeStepResult};
-use crate::api::{FoundMount, FoundVolume, KeptVolumes, MountedData, Storage};
-use crate::data_guard::{self, LocalData};
-use crate::inventory::collector::Collector;
-use crate::model::{Cluster, Task, TaskCause, TaskReport, TaskState};
-use crate::store::{View, update};
-use crate::version::LEVEL;
-use crate::volumes::probes::{Probe, ProbePlanner};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Volume {

@@ -6,18 +6,21 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use prost::Message;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{CreateNetworkRequest, SplicedAssignments};
+use skep_cluster_manager::dispatcher::assignments::SentAssignments;
+use skep_cluster_manager::dispatcher::status::TaskStatusQueue;
+use skep_cluster_manager::dispatcher::tables::{AffectedNodes, Directory};
+use skep_cluster_model::env::Random;
+use skep_cluster_model::testing::{Machine, on_network, replicated};
+use skep_cluster_model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
+use skep_cluster_store::{
+    ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_into_transactions,
+};
 use tonic::{Request, Status};
 
 use super::world::act;
-use super::{Machine, SECOND, World, on_network, replicated};
-use crate::api::control_server::Control;
-use crate::api::{CreateNetworkRequest, SplicedAssignments};
-use crate::dispatcher::assignments::SentAssignments;
-use crate::dispatcher::status::TaskStatusQueue;
-use crate::dispatcher::tables::{AffectedNodes, Directory};
-use crate::env::Random;
-use crate::model::{Annotations, NetworkSpec, NodeId, TaskId, TaskState, TaskStatus};
-use crate::store::{ChangedObjects, Store, TRANSACTION_ACTIONS_MAX, TransactionBatch, View, batch_into_transactions};
+use super::{SECOND, World};
 
 /// A large simulated swarm.
 pub struct Large {
@@ -199,8 +202,9 @@ impl Large {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::testing::{Fate, scale};
+
     use super::*;
-    use crate::sim::{Fate, scale};
 
     #[test]
     fn nodes_unaffected_by_a_new_service_receive_no_messages() {

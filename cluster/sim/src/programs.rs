@@ -1,13 +1,8 @@
-//! The simulators' programs as a part of the unit tests, which lints them without a second compilation of this crate.
+//! Runs the program `managers` with a few seeds.
 
-#![allow(dead_code, reason = "the tests do not call `main`")]
-
-#[path = "../../examples/growth.rs"]
-mod growth;
-#[path = "../../examples/managers.rs"]
+#[allow(dead_code, reason = "the test does not call `main`")]
+#[path = "../examples/managers.rs"]
 mod managers;
-#[path = "../../examples/sim.rs"]
-mod sim;
 
 use std::process::Command;
 
@@ -23,7 +18,7 @@ fn control_api_is_linearizable_under_power_network_and_disk_faults() {
     }
     for seed in 1..=20 {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["sim::programs::control_api_is_linearizable", "--nocapture"]);
+        command.args(["programs::control_api_is_linearizable", "--nocapture"]);
         let output = command.env(SEED, seed.to_string()).env_remove("RUST_LOG").output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(String::from_utf8_lossy(&output.stdout).contains(&format!("seed {seed}: ")), "seed {seed} did not run");

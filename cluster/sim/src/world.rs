@@ -9,33 +9,33 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
-use skep_common::duration::nanoseconds;
-use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status};
-
-use super::machine::{Fate, Machine, description};
-use crate::agent::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
-use crate::allocator::Allocator;
-use crate::api::control_server::Control;
-use crate::api::{
+use skep_cluster_agent::step::{Action, advanced_task_status, decide_next_action, status_with_started_container};
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{
     CreateServiceRequest, RebalanceServiceRequest, RemoveServiceRequest, StoreAction, UpdateNodeRequest,
     UpdateServiceRequest,
 };
-use crate::control::ControlService;
-use crate::dispatcher::status::apply_report;
-use crate::env::{AgentEnv, Clock, ManualClock, Random};
-use crate::inventory::SharedInventory;
-use crate::logs::LogBroker;
-use crate::model::{
+use skep_cluster_manager::allocator::Allocator;
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::dispatcher::status::apply_report;
+use skep_cluster_manager::logs::LogBroker;
+use skep_cluster_manager::orchestrator::{Orchestrator, Reaper};
+use skep_cluster_manager::reconciler::Reconciler;
+use skep_cluster_manager::scheduler::{Rebalancer, Scheduler};
+use skep_cluster_manager::volumes::VolumeReconciler;
+use skep_cluster_manager::volumes::inventory::SharedInventory;
+use skep_cluster_model::env::{AgentEnv, Clock, ManualClock, Random};
+use skep_cluster_model::testing::machine::{Fate, Machine, description};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{
     Annotations, Cluster, ClusterSpec, Network, NetworkSpec, Node, NodeAvailability, NodeState, NodeStatus,
     ServiceSpec, Task, TaskId, TaskSlot, TaskState, TaskStatus,
 };
-use crate::orchestrator::{Orchestrator, Reaper};
-use crate::reconciler::Reconciler;
-use crate::scheduler::{Rebalancer, Scheduler};
-use crate::store::{MemoryStore, Store, TRANSACTION_ACTIONS_MAX, View, create, update};
-use crate::timing::Timing;
-use crate::volumes::VolumeReconciler;
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{Store, TRANSACTION_ACTIONS_MAX, View, create, update};
+use skep_common::duration::nanoseconds;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
 
 impl Brains {
     /// The reconcilers of a manager that became leader at this time, in nanoseconds since the epoch.
@@ -221,10 +221,10 @@ impl World {
 
     /// Gives the leader an empty inventory, and returns the collector that must fill it.
     #[cfg(test)]
-    pub(super) fn restart_inventory(&mut self) -> crate::inventory::collector::Collector {
+    pub(super) fn restart_inventory(&mut self) -> skep_cluster_manager::volumes::inventory::collector::Collector {
         self.inventory = SharedInventory::collected();
         self.reconcilers = Brains::since(self.leader_since_ns, &self.inventory);
-        crate::inventory::collector::Collector::new(self.inventory.clone())
+        skep_cluster_manager::volumes::inventory::collector::Collector::new(self.inventory.clone())
     }
 
     /// A simulated call cannot wait for the nodes' reports, so it gets the last ones.
@@ -256,7 +256,7 @@ impl World {
     }
 
     /// Commits actions directly to the store, bypassing the control API.
-    pub fn commit(&mut self, actions: Vec<crate::api::StoreAction>) {
+    pub fn commit(&mut self, actions: Vec<skep_cluster_api::StoreAction>) {
         let decode = |action| prost::Message::decode(prost::Message::encode_to_vec(action).as_slice());
         self.apply(actions.iter().flat_map(decode).collect());
     }
@@ -377,7 +377,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub(crate) fn promote_service(&mut self, id: &str) -> Result<(), Status> {
+    pub fn promote_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.promote = true)
     }
 
@@ -385,7 +385,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub(crate) fn abort_service(&mut self, id: &str) -> Result<(), Status> {
+    pub fn abort_service(&mut self, id: &str) -> Result<(), Status> {
         self.step_service(id, |request| request.abort = true)
     }
 
@@ -400,7 +400,7 @@ impl World {
     ///
     /// # Errors
     /// The control API rejects the request.
-    pub(crate) fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
+    pub fn rebalance(&mut self, id: &str, parallelism: u64) -> Result<(), Status> {
         let request = RebalanceServiceRequest { r#ref: id.into(), parallelism };
         self.call_control(|control| Control::rebalance_service(control, Request::new(request)).now_or_never())
     }
@@ -437,7 +437,7 @@ impl World {
     }
 
     /// Runs `count` ticks.
-    pub(crate) fn ticks(&mut self, count: usize) {
+    pub fn ticks(&mut self, count: usize) {
         (0..count).for_each(|_| self.tick());
     }
 
@@ -498,7 +498,7 @@ impl World {
                 continue;
             }
             #[cfg(test)]
-            if task.is_desired_to_run() && crate::model::blob_references(&task.spec.container).next().is_some() {
+            if task.is_desired_to_run() && skep_cluster_model::blob_references(&task.spec.container).next().is_some() {
                 let references = task.spec.container.configs.iter().chain(&task.spec.container.secrets);
                 let blobs =
                     references.filter_map(|it| view.blobs().get(it.blob_id.as_str())?.to_node_assignment(it.version));
@@ -513,7 +513,7 @@ impl World {
             if let Some(status) =
                 act(host, local_task, now).or(Some(acknowledged).filter(|acknowledged| *acknowledged != task.status))
             {
-                let report = crate::model::TaskReport::from(status);
+                let report = skep_cluster_model::TaskReport::from(status);
                 #[cfg(test)]
                 let report = self.disks.iter().fold(report, |report, disks| disks.with_mounted_data(task, report));
                 changed.extend(apply_report(task, &report, now));

@@ -2,9 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use skep_cluster_transport::{address_towards, join_host_port};
+
 use super::setup::Addresses;
 use super::state::{LocalAddressFlags, State};
-use crate::transport::{address_towards, join_host_port};
 
 /// Destination for finding the host's outbound address when no other manager is known (RFC 5737: unassigned, and
 /// nothing is sent).

@@ -6,17 +6,15 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_cluster_model::{NodeRole, error};
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::access::{Access, HandledBy, access_rule_for_method, role_has_access};
+use skep_cluster_transport::{Caller, LogThrottle, Peer};
 use skep_common::ErrorKind;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request};
 use tonic::{Code, Status};
-
-use crate::error;
-use crate::model::NodeRole;
-use crate::raft::RaftNode;
-use crate::store::{Store, View};
-use crate::transport::access::{Access, HandledBy, access_rule_for_method, role_has_access};
-use crate::transport::{Caller, LogThrottle, Peer};
 
 /// The header with the original caller of a request that a manager forwards. Only managers may set it.
 pub(super) const CALLER: &str = "skep-caller";
@@ -210,10 +208,11 @@ mod tests {
     fn node_missing_from_store_is_denied_despite_manager_certificate() {
         let manager =
             |id: &str| Some(Caller { node_id: id.into(), role: NodeRole::Manager, cluster_id: "c".into(), addr: None });
-        let node = crate::model::Node { id: "n".into(), role: NodeRole::Manager, ..Default::default() };
-        let actions = vec![crate::store::create(node)];
+        let node = skep_cluster_model::Node { id: "n".into(), role: NodeRole::Manager, ..Default::default() };
+        let actions = vec![skep_cluster_store::create(node)];
         let mut view = View::default();
-        view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1).unwrap();
+        view.apply_transaction(&skep_cluster_api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
+            .unwrap();
         let call_from = |peer: &str, caller: &str| IncomingCall {
             peer: Peer { caller: manager(peer), ..Peer::default() },
             passed_on: peer != caller,

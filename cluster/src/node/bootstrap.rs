@@ -5,23 +5,23 @@ use std::path::Path;
 use std::time::Duration;
 
 use prost::Message;
+use skep_cluster_api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
+use skep_cluster_manager::ca;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::subnet::subnets_overlap;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{
+    Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
+    Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat_period,
+};
+use skep_cluster_store::raft::DiskKey;
+use skep_cluster_store::{ApplyError, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
+use skep_cluster_transport::{Caller, pki};
 use skep_common::ErrorKind;
 use skep_common::duration::{self, nanoseconds};
 
 use super::NodeError;
 use super::layout::{file_error, write_private_file};
-use crate::api::{InitRequest, StoreAction, StoreTransaction, object, store_action};
-use crate::ca;
-use crate::env::AgentEnv;
-use crate::model::subnet::subnets_overlap;
-use crate::model::{
-    Annotations, Cluster, ClusterSpec, DATA_PATH_PORT_DEFAULT, HEARTBEAT_DEFAULT, HISTORY_DEFAULT, ManagerStatus,
-    Network, NetworkSpec, NodeDescription, RootCa, check_heartbeat_period,
-};
-use crate::raft::DiskKey;
-use crate::store::{ApplyError, TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, create};
-use crate::transport::Caller;
-use crate::version::LEVEL;
 
 const CONTEXT: &[u8] = b"bootstrap 1";
 const DEFAULT_POOL: &str = "10.0.0.0/8";
@@ -37,7 +37,7 @@ pub(super) fn check_swarm_settings(request: &InitRequest) -> Result<(), NodeErro
     check_heartbeat_period(spec.dispatcher_heartbeat_ns)
         .map_err(|text| NodeError::refused(ErrorKind::BadArgument, text))?;
     let bad_argument = |reason| NodeError::refused(ErrorKind::BadArgument, reason);
-    spec.proxy.iter().try_for_each(crate::routes::check_proxy_spec).map_err(bad_argument)?;
+    spec.proxy.iter().try_for_each(skep_cluster_manager::routes::check_proxy_spec).map_err(bad_argument)?;
     spec.external_cas.iter().try_for_each(ca::validate_external_ca).map_err(bad_argument)
 }
 
@@ -70,7 +70,7 @@ pub(super) fn build_bootstrap_transaction(
     }
     let mut spec = with_cluster_spec_defaults(request.spec.clone().unwrap_or_default());
     ca::fill_in_ca_certs(&mut spec, &root_ca);
-    let unlock_key = if spec.autolock { ca::UnlockKey::generate().to_string() } else { String::new() };
+    let unlock_key = if spec.autolock { pki::UnlockKey::generate().to_string() } else { String::new() };
     let cluster = Cluster {
         id: node.cluster_id.as_str().into(),
         unlock_version: spec.autolock.into(),
@@ -115,14 +115,14 @@ fn with_cluster_spec_defaults(mut spec: ClusterSpec) -> ClusterSpec {
         spec.dispatcher_heartbeat_ns = nanoseconds(HEARTBEAT_DEFAULT);
     }
     if spec.node_cert_expiry_ns == 0 {
-        spec.node_cert_expiry_ns = nanoseconds(ca::NODE_VALIDITY);
+        spec.node_cert_expiry_ns = nanoseconds(pki::NODE_VALIDITY);
     }
     spec
 }
 
 /// How long the node's certificates are valid under these settings.
 pub(super) fn node_certificate_validity(spec: Option<&ClusterSpec>) -> Duration {
-    spec.and_then(|spec| duration::positive_duration(spec.node_cert_expiry_ns)).unwrap_or(ca::NODE_VALIDITY)
+    spec.and_then(|spec| duration::positive_duration(spec.node_cert_expiry_ns)).unwrap_or(pki::NODE_VALIDITY)
 }
 
 fn check_address_pools(pools: &[String]) -> Result<Vec<String>, NodeError> {
@@ -238,7 +238,8 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
                     is_this_node.then(|| ManagerStatus { addr: addr.to_owned(), ..ManagerStatus::default() });
                 // The other managers were dropped from Raft without notice, so they return as workers. This node's promotion may be missing
                 // from its log.
-                let role = if is_this_node { crate::api::NodeRole::Manager } else { crate::api::NodeRole::Worker };
+                let role =
+                    if is_this_node { skep_cluster_api::NodeRole::Manager } else { skep_cluster_api::NodeRole::Worker };
                 node.set_role(role);
                 node.spec.get_or_insert_default().set_desired_role(role);
             }
@@ -259,8 +260,9 @@ pub(super) fn build_recovery_transaction(view: &View, node_id: &str, addr: &str,
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::Service;
+
     use super::*;
-    use crate::model::Service;
 
     #[test]
     fn zero_task_history_limit_is_not_replaced_by_default() {
@@ -299,7 +301,7 @@ mod tests {
 
     #[test]
     fn force_new_cluster_makes_local_node_manager_even_if_stored_as_worker() {
-        use crate::model::{Node, NodeRole};
+        use skep_cluster_model::{Node, NodeRole};
         let local = Node { id: "n".into(), role: NodeRole::Worker, ..Node::default() };
         let actions = vec![create(Cluster { id: "c".into(), ..Cluster::default() }), create(local)];
         let before = view_from_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }).unwrap();

@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
+use skep_cluster_model::Cluster;
+use skep_cluster_store::backup::UpgradeSnapshots;
+use skep_cluster_store::raft::DiskKey;
+use skep_cluster_transport::pki::{CaError, UnlockKey};
 use tokio::sync::watch;
 
 use super::NodeError;
 use super::layout::{file_error, write_private_file};
-use crate::backup::UpgradeSnapshots;
-use crate::ca::{CaError, UnlockKey};
-use crate::model::Cluster;
-use crate::raft::DiskKey;
 
 const VERSION: u32 = 1;
 /// Size of a file that holds only a raw key, on a node that was never locked.
@@ -290,7 +290,8 @@ mod tests {
         std::fs::create_dir(snapshots.directory()).unwrap();
         std::fs::write(&snapshot_key, [7; 32]).unwrap();
         let content = || std::fs::read(&snapshot_key).unwrap();
-        let opens = |key: &UnlockKey| crate::backup::decode_key(&content(), Some(&key.to_string())).is_ok();
+        let opens =
+            |key: &UnlockKey| skep_cluster_store::backup::decode_key(&content(), Some(&key.to_string())).is_ok();
         keys.encrypt_snapshot_keys(&snapshots).unwrap();
         assert_eq!(unlock_keys.each_ref().map(opens), [true, false, false]);
 

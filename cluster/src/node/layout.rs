@@ -4,6 +4,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_cluster_transport::client::socket_path;
 use skep_common::files::{self, Durability, FileLock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -11,11 +12,6 @@ use super::NodeError;
 
 /// How long to wait for the agent's file lock: a killed agent holds it until the kernel has freed the agent's memory.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// `RUN_ROOT/swarm/control.sock`: where the agent listens.
-pub fn socket_path(run_root: &Path) -> PathBuf {
-    run_root.join("swarm/control.sock")
-}
 
 /// Whether the node under `root` is in a swarm, so that its agent should run.
 pub fn is_joined(root: &Path) -> bool {

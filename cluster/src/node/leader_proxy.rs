@@ -11,6 +11,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use prost::Message;
+use skep_cluster_api as api;
+use skep_cluster_manager::control::REQUEST_METADATA;
+use skep_cluster_model::env::{AgentEnv, Clock, Random};
+use skep_cluster_model::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::traces::TRACED;
+use skep_cluster_store::Store;
+use skep_cluster_store::raft::{Leadership, RaftNode};
+use skep_cluster_transport::access::HandledBy;
+use skep_cluster_transport::{ConnectionKind, EvictingLimiter, LogThrottle, Peer, Peers, client, manager_responds};
 use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -24,17 +34,6 @@ use tracing::field::Empty;
 
 use super::admission::{CALLER, IncomingCall};
 use super::manager::ManagerDeps;
-use crate::api;
-use crate::client;
-use crate::control::REQUEST_METADATA;
-use crate::env::{AgentEnv, Clock, Random};
-use crate::error::{Error, KIND_METADATA, NO_LEADER, UNTOUCHED_METADATA};
-use crate::raft::{Leadership, RaftNode};
-use crate::store::Store;
-use crate::timing::Timing;
-use crate::traces::TRACED;
-use crate::transport::access::HandledBy;
-use crate::transport::{ConnectionKind, EvictingLimiter, LogThrottle, Peer, Peers, manager_responds};
 
 /// Size of the gRPC message frame header.
 const PREFIX_BYTES: usize = 5;
@@ -429,7 +428,7 @@ impl Inner {
             }
             Ok(response) => Ok(response.map(Body::new)),
             Err(error) => {
-                tracing::debug!(addr, error = %crate::error::format_error_chain(&error), "the leader cannot be reached");
+                tracing::debug!(addr, error = %skep_cluster_model::error::format_error_chain(&error), "the leader cannot be reached");
                 Err(if failed_before_sending(&error) { ForwardFailure::Never } else { ForwardFailure::Unknown })
             }
         }

@@ -10,6 +10,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use skep_cluster_api::connectivity_server::ConnectivityServer;
+use skep_cluster_api::local_server::{Local, LocalServer};
+use skep_cluster_api::{
+    InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
+    LocalState, QuorumRequest, QuorumResponse, UnlockRequest, UnlockResponse,
+};
+use skep_cluster_model::NodeRole;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::{Error, error_kind_of_status};
+use skep_cluster_transport::access::allows_failover;
+use skep_cluster_transport::client::TARGET_NODE;
+use skep_cluster_transport::{Caller, ConnectionKind, Peer};
 use skep_common::ErrorKind;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -28,18 +40,6 @@ use super::active::ActiveNode;
 use super::health::Vitals;
 use super::layout::{create_private_dir, file_error};
 use super::leader_proxy::{connection_kind_for_method, is_no_quorum_response, record_error_in_span, request_span};
-use crate::api::connectivity_server::ConnectivityServer;
-use crate::api::local_server::{Local, LocalServer};
-use crate::api::{
-    InfoRequest, InfoResponse, InitRequest, InitResponse, JoinRequest, JoinResponse, LeaveRequest, LeaveResponse,
-    LocalState, QuorumRequest, QuorumResponse, UnlockRequest, UnlockResponse,
-};
-use crate::client::TARGET_NODE;
-use crate::env::Clock;
-use crate::error::{Error, error_kind_of_status};
-use crate::model::NodeRole;
-use crate::transport::access::allows_failover;
-use crate::transport::{Caller, ConnectionKind, Peer};
 
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"skep swarm init\" or \"skep swarm join\" to connect this \
                         node to swarm and try again.";
@@ -185,7 +185,7 @@ impl LocalService {
 
 /// Converts an error with its whole chain of causes, which is what the user reads.
 fn to_grpc_status(error: &NodeError) -> Status {
-    Error::new(error.kind(), crate::error::format_error_chain(error)).into()
+    Error::new(error.kind(), skep_cluster_model::error::format_error_chain(error)).into()
 }
 
 fn error_status(kind: ErrorKind, message: &str) -> Status {
@@ -365,7 +365,7 @@ impl SocketRouter {
                 request.headers().get(TARGET_NODE).and_then(|id| id.to_str().ok()).unwrap_or_default().to_owned();
             let reply = active_node.channel_to_node(&node).await?.oneshot(request).await;
             return Ok(reply
-                .map_err(|error| Status::unavailable(crate::error::format_error_chain(&error)))?
+                .map_err(|error| Status::unavailable(skep_cluster_model::error::format_error_chain(&error)))?
                 .map(Body::new));
         }
         if allows_failover(path)
@@ -400,7 +400,7 @@ impl SocketRouter {
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let reply = channel.oneshot(request).await.map_err(|error| {
             managers.fail_over();
-            Status::unavailable(crate::error::format_error_chain(&error))
+            Status::unavailable(skep_cluster_model::error::format_error_chain(&error))
         })?;
         Ok(reply.map(Body::new))
     }
@@ -414,8 +414,11 @@ mod tests {
 
     #[test]
     fn demoted_node_reports_standard_not_a_manager_error() {
-        let refused =
-            crate::error::status_with_kind(Code::PermissionDenied, ErrorKind::NotAManager, "in whatever words");
+        let refused = skep_cluster_model::error::status_with_kind(
+            Code::PermissionDenied,
+            ErrorKind::NotAManager,
+            "in whatever words",
+        );
         let rewritten = rewrite_not_manager_error(refused.into_http()).err();
         assert_eq!(rewritten.as_ref().map(Status::message), Some(NO_MANAGER));
         assert_eq!(rewritten.as_ref().map(error_kind_of_status), Some(ErrorKind::NotAManager));

@@ -3,19 +3,18 @@
 
 use std::sync::Arc;
 
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::timing::STORE_POLL_MIN_INTERVAL;
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{Store, View};
 use skep_common::blocking::run_blocking;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::NodeError;
-use super::bootstrap;
 use super::keys::Autolock;
 use super::manager::{ManagerDeps, Membership};
 use super::state::NodeFiles;
-use crate::error::format_error_chain;
-use crate::raft::RaftNode;
-use crate::store::{Store, View};
-use crate::timing::STORE_POLL_MIN_INTERVAL;
+use super::{NodeError, bootstrap};
 
 /// Applies the swarm's autolock setting to this manager's files until `stop_token`. Only a voting Raft member does so, because the state of
 /// one that is still catching up may be long out of date.

@@ -5,56 +5,52 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
+use skep_cluster_api::alert_control_server::AlertControlServer;
+use skep_cluster_api::backup_control_server::BackupControlServer;
+use skep_cluster_api::ca_server::CaServer;
+use skep_cluster_api::control_server::ControlServer;
+use skep_cluster_api::dispatcher_server::DispatcherServer;
+use skep_cluster_api::images_server::ImagesServer;
+use skep_cluster_api::log_broker_server::LogBrokerServer;
+use skep_cluster_api::raft_membership_client::RaftMembershipClient;
+use skep_cluster_api::raft_membership_server::RaftMembershipServer;
+use skep_cluster_api::release_control_server::ReleaseControlServer;
+use skep_cluster_api::route_keys_server::RouteKeysServer;
+use skep_cluster_api::route_settings_server::RouteSettingsServer;
+use skep_cluster_api::routes_server::RoutesServer;
+use skep_cluster_api::traefik_import_server::TraefikImportServer;
+use skep_cluster_api::volume_control_server::VolumeControlServer;
+use skep_cluster_api::{JoinRaftRequest, StoreTransaction, object, store_action};
+use skep_cluster_manager::ca::{CaService, ExternalCaClient};
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::dispatcher::{Dispatcher, UnreachabilityCheck};
+use skep_cluster_manager::images::Broker;
+use skep_cluster_manager::logs::LogBroker;
+use skep_cluster_manager::routes::certificates::KeyRotation;
+use skep_cluster_manager::scheduler::{HintSource, PlacementHints};
+use skep_cluster_manager::status::problems::Monitor;
+use skep_cluster_manager::volumes::driver::Driver;
+use skep_cluster_manager::volumes::inventory::SharedInventory;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{ManagerStatus, NodeId};
+use skep_cluster_store::Store;
+use skep_cluster_store::raft::{
+    FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
+};
+use skep_cluster_transport::client::REQUEST_BYTES_MAX;
+use skep_cluster_transport::{self as transport, ConnectionKind, Managers, Peers, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use super::NodeError;
-use super::bootstrap;
 use super::leader_proxy::LeaderProxy;
-use super::lock;
 use super::node_link::{GrpcStepTransport, NodeDialer};
-use super::roles;
 use super::state::{NodeFiles, State};
 use super::task_group::TaskGroup;
-use crate::api::alert_control_server::AlertControlServer;
-use crate::api::backup_control_server::BackupControlServer;
-use crate::api::ca_server::CaServer;
-use crate::api::control_server::ControlServer;
-use crate::api::dispatcher_server::DispatcherServer;
-use crate::api::images_server::ImagesServer;
-use crate::api::log_broker_server::LogBrokerServer;
-use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::api::raft_membership_server::RaftMembershipServer;
-use crate::api::release_control_server::ReleaseControlServer;
-use crate::api::route_keys_server::RouteKeysServer;
-use crate::api::route_settings_server::RouteSettingsServer;
-use crate::api::routes_server::RoutesServer;
-use crate::api::traefik_import_server::TraefikImportServer;
-use crate::api::volume_control_server::VolumeControlServer;
-use crate::api::{JoinRaftRequest, StoreTransaction, object, store_action};
-use crate::ca::{CaService, ExternalCaClient};
-use crate::certificates::KeyRotation;
-use crate::client::REQUEST_BYTES_MAX;
-use crate::control::ControlService;
-use crate::dispatcher::{Dispatcher, UnreachabilityCheck};
-use crate::env::AgentEnv;
-use crate::images::Broker;
-use crate::inventory::SharedInventory;
-use crate::logs::LogBroker;
-use crate::model::{ManagerStatus, NodeId};
-use crate::problems::Monitor;
-use crate::raft::{
-    FileSystem, Leadership, Member, MembershipService, Node, RaftNode, RaftSettings, ReachabilityMonitor,
-};
-use crate::scheduler::{HintSource, PlacementHints};
-use crate::store::Store;
-use crate::timing::Timing;
-use crate::transport;
-use crate::transport::{ConnectionKind, Managers, Peers, Tls};
-use crate::version::LEVEL;
-use crate::volumes::driver::Driver;
+use super::{NodeError, bootstrap, lock, roles};
 
 /// How long `info` and `/health` keep reporting that this manager's leader-only tasks failed. The value is in milliseconds, before `Timing`
 /// applies its scale factor.
@@ -216,7 +212,7 @@ impl Manager {
             .await
             {
                 tracing::error!(
-                    error = %crate::error::format_error_chain(&error),
+                    error = %skep_cluster_model::error::format_error_chain(&error),
                     "the gRPC server on the manager's port stopped"
                 );
             }
@@ -408,7 +404,8 @@ async fn request_raft_join(raft: &RaftNode, deps: &ManagerDeps) -> Result<(), to
     request.set_timeout(deps.timing.manager_catch_up_timeout());
     let response = RaftMembershipClient::new(channel).join_raft(request).await?.into_inner();
     let members = response.members.into_iter();
-    deps.managers.set_managers(members.map(|m| crate::api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
+    deps.managers
+        .set_managers(members.map(|m| skep_cluster_api::ManagerPeer { node_id: m.node_id, addr: m.addr }).collect());
     Ok(())
 }
 
@@ -439,7 +436,7 @@ async fn run_leadership_loop(
         }
         if let Err(error) = prepare_leadership(&raft, &deps, &mut bootstrap_transaction).await {
             tracing::warn!(
-                error = crate::error::format_error_chain(error.as_ref()),
+                error = skep_cluster_model::error::format_error_chain(error.as_ref()),
                 "won the leader election, but cannot act as leader yet"
             );
             deps.env.clock.sleep(deps.timing.scaled_millis(200)).await;
@@ -508,7 +505,7 @@ async fn prepare_leadership(
         }
         if let Err(error) = bootstrap::remove_bootstrap_file(&deps.files.bootstrap_path()) {
             tracing::warn!(
-                error = crate::error::format_error_chain(&error),
+                error = skep_cluster_model::error::format_error_chain(&error),
                 "the bootstrap objects are committed, but their file cannot be removed"
             );
         }
@@ -518,7 +515,7 @@ async fn prepare_leadership(
     Ok(raft.raise_schema_version().await?)
 }
 
-fn set_raft_id(action: &mut crate::api::StoreAction, node_id: &str, raft_id: u64) {
+fn set_raft_id(action: &mut skep_cluster_api::StoreAction, node_id: &str, raft_id: u64) {
     if let Some(store_action::Action::Create(created_object)) = &mut action.action
         && let Some(object::Object::Node(node)) = &mut created_object.object
         && node.id == node_id
@@ -552,7 +549,8 @@ async fn find_unreachable_previous_leader(
 ) -> Option<NodeId> {
     let previous_leader = previous_leader?;
     let reconnect_timeout = deps.timing.node_reconnect_timeout();
-    let addr = crate::transport::parse_address(&previous_leader.addr, crate::DEFAULT_PORT).ok()?;
+    let addr =
+        skep_cluster_transport::parse_address(&previous_leader.addr, skep_cluster_transport::DEFAULT_PORT).ok()?;
     let probe = deps.env.clock.timeout(reconnect_timeout, deps.peers.is_host_up(addr));
     let (is_host_up, ()) = tokio::join!(probe, deps.env.clock.sleep(reconnect_timeout));
     // A demoted manager is no longer contacted, so its silence proves nothing.
@@ -620,7 +618,7 @@ fn start_reconcilers(
     let hints = placement_hints(&image_broker, &dispatcher);
     tasks.spawn(
         "reconciler group",
-        crate::leader::run_leader(
+        skep_cluster_manager::leader::run_leader(
             store.clone(),
             control_service.allocation_lock(),
             hints,
@@ -634,7 +632,7 @@ fn start_reconcilers(
     let route_keys = KeyRotation::new(store.clone(), acme.clone(), Arc::new(dispatcher.clone()), clone_env());
     tasks.spawn(
         "certificate issuer",
-        crate::certificates::run(
+        skep_cluster_manager::routes::certificates::run(
             store.clone(),
             acme,
             deps.outside.executor.dns_client(),

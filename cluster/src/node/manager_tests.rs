@@ -2,15 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use skep_cluster_api::ClusterSpec;
+use skep_cluster_model::env::{Threads, Work};
+use skep_cluster_model::testing::{Machine, replicated};
+use skep_cluster_model::{NodeRole, Service};
+use skep_cluster_store::create;
+use skep_cluster_store::raft::SystemFiles;
+use skep_cluster_transport::Caller;
+
 use super::*;
-use crate::api::ClusterSpec;
-use crate::env::{Threads, Work};
-use crate::model::{NodeRole, Service};
 use crate::node::bootstrap_managers;
-use crate::raft::SystemFiles;
-use crate::sim::{Machine, replicated};
-use crate::store::create;
-use crate::transport::Caller;
 
 /// Drops the next piece of work on request, as a panic in it would.
 #[derive(Debug, Default)]
@@ -88,7 +89,7 @@ async fn fail_leader_task(count: usize) {
     create_service(first, "before").await;
     threads.drop_next.store(true, Ordering::SeqCst);
     // A commit wakes the reconcilers. It is rejected if the leadership transfer has started.
-    first.raft.propose(vec![create(crate::model::Node { id: "worker".into(), ..Default::default() })]).await.ok();
+    first.raft.propose(vec![create(skep_cluster_model::Node { id: "worker".into(), ..Default::default() })]).await.ok();
     wait_until("the failure is reported", || first.term_error().is_some()).await;
     assert!(first.term_error().unwrap().contains("ended unexpectedly"));
     wait_until("the last manager leads", || last.raft.is_leader()).await;

@@ -19,19 +19,25 @@ mod node_link;
 mod restore;
 mod roles;
 mod setup;
-#[cfg(any(test, feature = "sim"))]
+#[cfg(any(test, feature = "testing"))]
 mod sim_manager;
 mod state;
 mod task_group;
 
 pub use self::health::{MemberAddresses, Vitals};
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use self::sim_manager::{SimManager, SimManagerHost, bootstrap_managers};
-pub use layout::{is_joined, socket_path};
-
+#[cfg(any(test, feature = "testing"))]
+pub use self::sim_manager::{SimManager, SimManagerHost, bootstrap_managers};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_cluster_api::{LeaveResponse, UnlockResponse};
+use skep_cluster_manager::ca::ExternalCaClient;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::Executor;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_store::backup::UpgradeSnapshots;
+use skep_cluster_transport::Tls;
+use skep_cluster_transport::pki::UnlockKey;
 use skep_common::ErrorKind;
 use skep_common::files::FileError;
 use tokio::net::TcpListener;
@@ -41,15 +47,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-use crate::api::{LeaveResponse, UnlockResponse};
-use crate::backup::UpgradeSnapshots;
-use crate::ca::{ExternalCaClient, UnlockKey};
-use crate::env::AgentEnv;
-use crate::executor::Executor;
-use crate::timing::Timing;
-use crate::transport::Tls;
 use active::ActiveNode;
 use layout::Layout;
+pub use layout::is_joined;
 use local::{Command, LocalService, SwarmStatus};
 use state::NodeFiles;
 use task_group::TaskGroup;
@@ -123,19 +123,19 @@ pub enum NodeError {
     Locked,
     /// The raft member cannot run.
     #[error(transparent)]
-    Raft(#[from] crate::raft::RaftError),
+    Raft(#[from] skep_cluster_store::raft::RaftError),
     /// A certificate error.
     #[error(transparent)]
-    Ca(#[from] crate::ca::CaError),
+    Ca(#[from] skep_cluster_transport::pki::CaError),
     /// A transport error.
     #[error(transparent)]
-    Wire(#[from] crate::transport::WireError),
+    Wire(#[from] skep_cluster_transport::WireError),
     /// The unix socket cannot be served.
     #[error("cannot serve the control socket")]
     Socket(#[source] tonic::transport::Error),
     /// The executor failed to describe or clean up the host.
     #[error(transparent)]
-    Executor(#[from] crate::executor::ExecutorError),
+    Executor(#[from] skep_cluster_model::executor::ExecutorError),
     /// The request is not allowed in the node's current state.
     #[error("{reason}")]
     Refused {
@@ -157,7 +157,7 @@ impl NodeError {
         Self::Refused { kind, reason: reason.into() }
     }
 
-    fn from_cluster_error(error: crate::Error) -> Self {
+    fn from_cluster_error(error: skep_cluster_model::error::Error) -> Self {
         Self::refused(error.kind(), error.to_string())
     }
 
@@ -286,7 +286,7 @@ impl Node {
             let Some(command) = command else { break None };
             let span = command.span();
             let command_future = self.execute_command(command, &status).instrument(span);
-            match crate::liveness::waiting("an init, join, leave or unlock", command_future).await {
+            match skep_cluster_model::liveness::waiting("an init, join, leave or unlock", command_future).await {
                 Transition::Stay => {}
                 Transition::Resume => status = self.resume_membership().await?,
                 Transition::Become(new_status) => status = new_status,
@@ -342,8 +342,11 @@ impl Node {
                 Ok(SwarmStatus::Locked)
             }
             // Keep running: leaving the swarm needs an agent.
-            Err(error @ (NodeError::Damaged { .. } | NodeError::Raft(crate::raft::RaftError::Newer { .. }))) => {
-                let reason = crate::error::format_error_chain(&error);
+            Err(
+                error
+                @ (NodeError::Damaged { .. } | NodeError::Raft(skep_cluster_store::raft::RaftError::Newer { .. })),
+            ) => {
+                let reason = skep_cluster_model::error::format_error_chain(&error);
                 tracing::error!(
                     error = reason,
                     "this node's swarm state is unusable; it cannot take part in the swarm"
@@ -471,4 +474,10 @@ impl Node {
 
 fn not_in_swarm_error() -> NodeError {
     NodeError::refused(ErrorKind::NotInSwarm, "This node is not part of a swarm")
+}
+
+impl From<NodeError> for skep_common::error::Error {
+    fn from(error: NodeError) -> Self {
+        Self::wrap(error.kind(), error)
+    }
 }

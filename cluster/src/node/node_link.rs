@@ -6,21 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
+use skep_cluster_api::node_volumes_client::NodeVolumesClient;
+use skep_cluster_api::{ReportVolumesRequest, VolumeStep, VolumeStepResult};
+use skep_cluster_manager::volumes::driver::StepTransport;
+use skep_cluster_manager::volumes::inventory::Volumes;
+use skep_cluster_manager::volumes::steps::LEADER;
+use skep_cluster_model::NODE_PORT;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::{Error, format_error_chain};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::{self as transport, Tls};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-
-use crate::api::ReportVolumesRequest;
-use crate::api::node_volumes_client::NodeVolumesClient;
-use crate::api::{VolumeStep, VolumeStepResult};
-use crate::env::Clock;
-use crate::error::{Error, format_error_chain};
-use crate::inventory::Volumes;
-use crate::model::NODE_PORT;
-use crate::store::{Store, View};
-use crate::timing::Timing;
-use crate::transport::{self, Tls};
-use crate::volumes::driver::StepTransport;
-use crate::volumes::steps::LEADER;
 
 /// The size limit for the result of a volume step. It is large because a whole list of snapshots is sent as one message.
 const RESULT_BYTES_MAX: usize = 64 << 20;

@@ -4,6 +4,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use skep_cluster_api::{InitRequest, RestoreFrom, StoreTransaction};
+use skep_cluster_manager::ca;
+use skep_cluster_manager::releases::history::abort_saved_releases;
+use skep_cluster_manager::volumes::distrust_saved_volumes;
+use skep_cluster_model::{Node, NodeRole, NodeSpec};
+use skep_cluster_store::{View, create, update};
+use skep_cluster_transport::Caller;
+use skep_cluster_transport::pki::IssuedCertificate;
 use skep_common::ErrorKind;
 
 use super::keys::Autolock;
@@ -11,13 +19,6 @@ use super::layout::{Layout, file_error};
 use super::setup::{SetupOutcome, bind_manager_port, create_state_dir, parse_addresses};
 use super::state::{NodeFiles, State, StoredManager, parse_availability};
 use super::{NodeConfig, NodeError, bootstrap};
-use crate::api::{InitRequest, RestoreFrom, StoreTransaction};
-use crate::ca::{self, IssuedCertificate};
-use crate::model::{Node, NodeRole, NodeSpec};
-use crate::releases::history::abort_saved_releases;
-use crate::store::{View, create, update};
-use crate::transport::Caller;
-use crate::volumes::distrust_saved_volumes;
 
 /// Creates the first manager's files from a backup.
 ///
@@ -31,10 +32,11 @@ pub(super) async fn restore_swarm_from_backup(
 ) -> Result<SetupOutcome, NodeError> {
     let addresses = parse_addresses(&request.listen_addr, &request.advertise_addr, &request.data_path_addr)?;
     let path = std::path::Path::new(&backup_source.path);
-    let file = crate::backup::read_snapshot_file(path).map_err(file_error("read", path))?;
-    let restore_error =
-        |error: crate::Error| NodeError::refused(error.kind(), format!("{}: {error}", backup_source.path));
-    let mut view = crate::backup::decrypt_snapshot(&file, &backup_source.key).map_err(restore_error)?;
+    let file = skep_cluster_store::backup::read_snapshot_file(path).map_err(file_error("read", path))?;
+    let restore_error = |error: skep_cluster_model::error::Error| {
+        NodeError::refused(error.kind(), format!("{}: {error}", backup_source.path))
+    };
+    let mut view = skep_cluster_store::backup::decrypt_snapshot(&file, &backup_source.key).map_err(restore_error)?;
     let listener = bind_manager_port(&addresses.listen).await?;
     let env = &config.env;
     let description = config.executor.describe(&addresses.data_path).await?;

@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::timing::{STORE_POLL_MIN_INTERVAL, Timing};
+use skep_cluster_model::{Node, NodeRole};
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{ProposeError, Store, update};
 use tokio_util::sync::CancellationToken;
-
-use crate::env::Clock;
-use crate::model::{Node, NodeRole};
-use crate::raft::RaftNode;
-use crate::store::{ProposeError, Store, update};
-use crate::timing::{STORE_POLL_MIN_INTERVAL, Timing};
 
 /// Reconciles node roles until `stop_token`.
 pub(super) async fn run_role_reconciler(

@@ -4,20 +4,18 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use skep_cluster_api::{InitRequest, JoinRequest};
+use skep_cluster_manager::ca;
+use skep_cluster_model::{NodeRole, is_usable_data_path_address};
+use skep_cluster_transport::pki::{self, CaError, IssuedCertificate, JoinParams, JoinToken, NodeKey};
+use skep_cluster_transport::{self as transport, Caller, DEFAULT_PORT, WireError};
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 
-use super::bootstrap;
 use super::layout::{Layout, create_private_dir, remove_dir};
 use super::local::StartResponder;
 use super::state::{NodeFiles, State, StoredManager, parse_availability};
-use super::{NodeConfig, NodeError};
-use crate::DEFAULT_PORT;
-use crate::api::{InitRequest, JoinRequest};
-use crate::ca::{self, CaError, IssuedCertificate, JoinParams, JoinToken, NodeKey};
-use crate::model::{NodeRole, is_usable_data_path_address};
-use crate::transport;
-use crate::transport::{Caller, WireError};
+use super::{NodeConfig, NodeError, bootstrap};
 
 /// A node's addresses in their stored form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +30,7 @@ pub(super) struct SetupOutcome {
     /// A manager's listener, which was bound before any file was written.
     pub listener: Option<TcpListener>,
     /// The unlock key needed to decrypt the newly created node state files. `None` if autolock is disabled.
-    pub unlock_key: Option<crate::ca::UnlockKey>,
+    pub unlock_key: Option<skep_cluster_transport::pki::UnlockKey>,
 }
 
 /// A node whose swarm state files have been created but which has not started yet, with the responder for the API request that waits for
@@ -80,12 +78,12 @@ pub(super) async fn create_first_manager_state(
         addr: addresses.advertise.parse().ok(),
     };
     let key = NodeKey::generate()?;
-    let root = ca::RootKey {
+    let root = pki::RootKey {
         cert_pem: String::from_utf8_lossy(&root_ca.cert_pem).into_owned(),
         key_pem: String::from_utf8_lossy(&root_ca.key_pem).into_owned(),
     };
     let validity = bootstrap::node_certificate_validity(request.spec.as_ref());
-    let cert_chain = ca::sign_node(&root, &key.request_pem, &caller, validity, env.clock.now())?;
+    let cert_chain = pki::sign_node(&root, &key.request_pem, &caller, validity, env.clock.now())?;
     let issued_certificate = IssuedCertificate {
         node_id: caller.node_id.to_string(),
         role: NodeRole::Manager,
@@ -121,7 +119,7 @@ pub(super) async fn create_joining_node_state(
         unable_to_manage: listener
             .as_ref()
             .err()
-            .map(|error| crate::error::format_error_chain(error))
+            .map(|error| skep_cluster_model::error::format_error_chain(error))
             .unwrap_or_default(),
     };
     let mut failure = None;
@@ -163,15 +161,15 @@ async fn request_first_certificate(
     join_params: JoinParams,
 ) -> Result<(Vec<u8>, IssuedCertificate), CaError> {
     let clock = &config.env.clock;
-    let root = ca::fetch_root_certificate(manager_addr, token, config.timing, clock).await?;
+    let root = pki::fetch_root_certificate(manager_addr, token, config.timing, clock).await?;
     let channel = transport::channel_with_tls_config(
         manager_addr,
         config.timing,
         clock,
         transport::pinned_client(&root, clock)?,
     )?;
-    let issued_certificate = ca::request_certificate(channel, manager_addr, key, join_params, config.timing).await?;
-    ca::check_certificate_valid_now(&issued_certificate.chain_pem, clock.now())?;
+    let issued_certificate = pki::request_certificate(channel, manager_addr, key, join_params, config.timing).await?;
+    pki::check_certificate_valid_now(&issued_certificate.chain_pem, clock.now())?;
     Ok((root, issued_certificate))
 }
 

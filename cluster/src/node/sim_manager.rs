@@ -3,34 +3,37 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_cluster_api::{ClusterSpec, InitRequest};
+use skep_cluster_manager::ca::{self, ExternalCaClient};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::Executor;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{Node, NodeAvailability, NodeDescription};
+use skep_cluster_store::create;
+use skep_cluster_store::raft::{FileSystem, RaftNode};
+use skep_cluster_transport::pki::{self, IssuedCertificate, NODE_VALIDITY, NodeKey, RootKey};
+use skep_cluster_transport::{Caller, Managers, Peer, Peers, Tls};
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::Service;
 
-use super::NodeError;
-use super::bootstrap;
 use super::manager::{Manager, ManagerDeps, Membership};
 use super::setup::parse_addresses;
 use super::state::{NodeFiles, State, StoredManager as KnownManager};
-use crate::api::{ClusterSpec, InitRequest};
-use crate::ca::{self, ExternalCaClient, IssuedCertificate, NODE_VALIDITY, NodeKey, RootKey};
-use crate::env::AgentEnv;
-use crate::executor::Executor;
-use crate::model::{Node, NodeAvailability, NodeDescription};
-use crate::raft::{FileSystem, RaftNode};
-use crate::store::create;
-use crate::timing::Timing;
-use crate::transport::{Caller, Managers, Peer, Peers, Tls};
+use super::{NodeError, bootstrap};
 
 /// A simulated manager's host state, which persists across restarts.
 #[derive(Clone)]
-pub(crate) struct SimManagerHost {
+pub struct SimManagerHost {
     /// The directory with the files written by [`bootstrap_managers`].
     pub dir: PathBuf,
     /// The file system for the Raft files.
     pub disk: Arc<dyn FileSystem>,
+    /// The connections to the other managers.
     pub peers: Arc<Peers>,
+    /// The simulated host.
     pub executor: Arc<dyn Executor>,
+    /// The clock and the random numbers.
     pub env: AgentEnv,
     /// The number of Raft log entries between snapshots.
     pub snapshot_interval: u64,
@@ -40,11 +43,7 @@ pub(crate) struct SimManagerHost {
 ///
 /// # Errors
 /// If a certificate cannot be made, or a file not be written.
-pub(crate) fn bootstrap_managers(
-    managers: &[(PathBuf, Caller)],
-    spec: ClusterSpec,
-    env: &AgentEnv,
-) -> Result<(), NodeError> {
+pub fn bootstrap_managers(managers: &[(PathBuf, Caller)], spec: ClusterSpec, env: &AgentEnv) -> Result<(), NodeError> {
     let now = env.clock.now();
     let root_ca = ca::generate_root_ca(now)?;
     let pem_to_string = |pem: &[u8]| String::from_utf8_lossy(pem).into_owned();
@@ -56,7 +55,7 @@ pub(crate) fn bootstrap_managers(
     let known_managers: Vec<KnownManager> = known_managers.collect();
     for (index, (dir, caller)) in managers.iter().enumerate() {
         let key = NodeKey::generate()?;
-        let chain_pem = ca::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
+        let chain_pem = pki::sign_node(&root, &key.request_pem, caller, NODE_VALIDITY, now)?.into_bytes();
         let (node_id, cluster_id) = (caller.node_id.to_string(), caller.cluster_id.clone());
         let issued_certificate = IssuedCertificate { node_id, role: caller.role, chain_pem, cluster_id };
         let node_state =
@@ -83,14 +82,14 @@ pub(crate) fn bootstrap_managers(
 
 /// A running simulated manager. Clones refer to the same one.
 #[derive(Clone)]
-pub(crate) struct SimManager(Arc<Manager>);
+pub struct SimManager(Arc<Manager>);
 
 impl SimManager {
     /// Starts the manager on its simulated host.
     ///
     /// # Errors
     /// Fails if the simulated manager's state, certificate or Raft files cannot be loaded.
-    pub(crate) async fn start(host: SimManagerHost) -> Result<Self, NodeError> {
+    pub async fn start(host: SimManagerHost) -> Result<Self, NodeError> {
         let SimManagerHost { dir: state_dir, disk, peers, executor, env, snapshot_interval } = host;
         let (files, clock, timing) = (NodeFiles::open(state_dir, None)?, env.clock.clone(), Timing::default());
         let state = files.load_state()?;
@@ -117,19 +116,19 @@ impl SimManager {
     }
 
     /// The manager's Raft member.
-    pub(crate) fn raft(&self) -> &Arc<RaftNode> {
+    pub fn raft(&self) -> &Arc<RaftNode> {
         self.0.raft()
     }
 
     /// Whether this manager was removed from Raft while it was offline, and has to join as a new member. `node` is the leader's record of
     /// this manager.
-    pub(crate) async fn was_removed(&self, node: &Node) -> bool {
+    pub async fn was_removed(&self, node: &Node) -> bool {
         self.0.verify_raft_membership(node.manager_status.as_ref()).await;
         *self.0.watch_raft_membership().borrow() == Membership::Removed
     }
 
     /// Handles a request as if the client had presented the certificate of `caller`.
-    pub(crate) async fn handle_request(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
+    pub async fn handle_request(&self, mut request: Request<Body>, caller: Caller) -> Response<Body> {
         let addr = caller.addr;
         request.extensions_mut().insert(Peer { caller: Some(caller), addr, ..Peer::default() });
         match self.0.leader_proxy().call(request).await {
@@ -139,7 +138,7 @@ impl SimManager {
     }
 
     /// Stops the manager.
-    pub(crate) async fn stop(&self) {
+    pub async fn stop(&self) {
         self.0.stop().await;
     }
 }

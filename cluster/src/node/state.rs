@@ -6,18 +6,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
+use skep_cluster_api::ManagerPeer;
+use skep_cluster_model::NodeAvailability;
+use skep_cluster_model::env::Clock;
+use skep_cluster_store::backup::UpgradeSnapshots;
+use skep_cluster_store::raft::DiskKey;
+use skep_cluster_transport::pki::{IssuedCertificate, NodeKey, UnlockKey};
+use skep_cluster_transport::{Credentials, parse_certificate_identity};
 use skep_common::files;
 
 use super::NodeError;
 use super::keys::{Autolock, Keys};
 use super::layout::{create_private_dir, file_error, remove_dir, write_private_file};
-use crate::api::ManagerPeer;
-use crate::backup::UpgradeSnapshots;
-use crate::ca::{IssuedCertificate, NodeKey, UnlockKey};
-use crate::env::Clock;
-use crate::model::NodeAvailability;
-use crate::raft::DiskKey;
-use crate::transport::{Credentials, parse_certificate_identity};
 
 const VERSION: u32 = 1;
 
@@ -124,7 +124,7 @@ pub(super) struct NodeFiles {
 /// The error for a file from a newer release. Such a file is intact, so following the advice for a damaged file would destroy data.
 pub(super) fn newer_format_error(path: PathBuf, version: impl std::fmt::Display) -> NodeError {
     let reason = format!("its format {version} was written by a newer release of skep: install that release again");
-    crate::raft::RaftError::Newer { path, reason }.into()
+    skep_cluster_store::raft::RaftError::Newer { path, reason }.into()
 }
 
 impl NodeFiles {
@@ -359,7 +359,7 @@ impl NodeFiles {
             path: self.certificate_path("node.pem"),
             reason: format!(
                 "{} (or root-ca.crt in the same directory is damaged)",
-                crate::error::format_error_chain(&error)
+                skep_cluster_model::error::format_error_chain(&error)
             ),
         })
     }

@@ -33,7 +33,7 @@ impl TaskGroup {
 
     fn supervise(&self, name: &'static str, task: futures::future::BoxFuture<'static, ()>, may_end: bool) {
         let (stop_token, failure_sender) = (self.stop.clone(), self.failure.clone());
-        let task = crate::liveness::watch(name, task);
+        let task = skep_cluster_model::liveness::watch(name, task);
         self.tasks.spawn(async move {
             // The `skep` binary aborts on a panic, but a program that embeds the agent may unwind.
             let reason = match AssertUnwindSafe(task).catch_unwind().await {

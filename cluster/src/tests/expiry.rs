@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::{ClusterSpec, GetStatusRequest, InitRequest, LocalState, NodeRole};
+use skep_cluster_api::{ClusterSpec, GetStatusRequest, InitRequest, LocalState, NodeRole};
 
 use super::lab::{TestNode, eventually, is_ready};
 use super::spans::Log;

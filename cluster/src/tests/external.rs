@@ -4,9 +4,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use crate::api::{ClusterSpec, ExternalCa, GetClusterRequest, NodeRole, RootCa, RotateRoot, UpdateClusterRequest};
-use crate::ca::{NODE_VALIDITY, RootKey, new_root, sign_node};
-use crate::transport::Caller;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -20,6 +17,11 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
+use skep_cluster_api::{
+    ClusterSpec, ExternalCa, GetClusterRequest, NodeRole, RootCa, RotateRoot, UpdateClusterRequest,
+};
+use skep_cluster_transport::Caller;
+use skep_cluster_transport::pki::{NODE_VALIDITY, RootKey, new_root, sign_node};
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -120,7 +122,7 @@ async fn update(
     node: &TestNode,
     external_cas: Vec<ExternalCa>,
     rotate_root: Option<RotateRoot>,
-) -> Result<ClusterSpec, crate::Error> {
+) -> Result<ClusterSpec, skep_cluster_model::error::Error> {
     let client = node.client().await;
     let cluster = client.get_cluster(GetClusterRequest {}).await?.cluster.unwrap();
     let spec = Some(ClusterSpec { external_cas, ..cluster.spec.unwrap() });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::api::{ListNetworksRequest, ListServicesRequest};
+use skep_cluster_api::{ListNetworksRequest, ListServicesRequest};
 
 use super::lab::{TestNode, eventually, files};
 

@@ -6,26 +6,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_test_support::slow;
-
-use crate::Error;
-use crate::api::{
+use futures::future::BoxFuture;
+use skep_cluster_api::{
     Annotations, ClusterSpec, ContainerSpec, CreateServiceRequest, GetClusterRequest, GetServiceRequest, InfoRequest,
     InfoResponse, InitRequest, JoinRequest, LeaveRequest, ListNodesRequest, ListServicesRequest, Node, NodeRole,
     NodeSpec, NodeState, ReplicatedService, Service, ServiceSpec, TaskSpec, UpdateNodeRequest, service_spec,
 };
-use crate::client::Client;
-use crate::env::{AgentEnv, Clock};
-use crate::node::{NodeConfig, NodeError, Vitals, run_until, socket_path};
-use crate::sim::Machine;
-use crate::timing::Timing;
-use futures::future::BoxFuture;
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::testing::Machine;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::client::{Client, socket_path};
 use skep_common::ErrorKind;
+use skep_test_support::slow;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::Dispatch;
+
+use crate::node::{NodeConfig, NodeError, Vitals, run_until};
 
 /// A timeout that no operation should reach, even on a loaded host.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);

@@ -1,11 +1,12 @@
 //! Tests of managers whose keys are encrypted on disk (`--autolock`).
 
-use crate::api::{
+use futures::TryStreamExt;
+use skep_cluster_api::{
     ClusterSpec, GetClusterRequest, GetUnlockKeyRequest, InitRequest, LocalState, NodeRole, QuorumRequest, RestoreFrom,
     SaveSnapshotRequest, UnlockRequest, UpdateClusterRequest,
 };
-use crate::{Error, backup};
-use futures::TryStreamExt;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::backup;
 use skep_common::ErrorKind;
 
 use super::lab::{TestNode, eventually, files, set_role, swarm};

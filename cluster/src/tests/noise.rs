@@ -1,16 +1,15 @@
 //! Tests of malformed messages, frames and non-TLS input: each is rejected and logged once, and other clients are still
 //! served.
 
-use skep_test_support::slow;
-
-use crate::api::{CreateNetworkRequest, NetworkSpec};
-use crate::env::AgentEnv;
-use crate::node::socket_path;
-use crate::transport::pinned_client;
 use bytes::Bytes;
 use http_body_util::Full;
 use prost::Message;
+use skep_cluster_api::{CreateNetworkRequest, NetworkSpec};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_transport::client::socket_path;
+use skep_cluster_transport::pinned_client;
 use skep_common::ErrorKind;
+use skep_test_support::slow;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;

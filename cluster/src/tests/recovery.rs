@@ -1,13 +1,13 @@
 //! Disaster recovery tests: a lost quorum, a changed address, and a forced leave.
 
-use crate::api::{
+use futures::TryStreamExt;
+use skep_cluster_api::{
     ClusterSpec, InitRequest, Node, NodeRole, Reachability, RestoreFrom, SaveSnapshotRequest, UpdateServiceRequest,
 };
-use crate::backup;
-use crate::node::is_joined;
-use futures::TryStreamExt;
+use skep_cluster_store::backup;
 
 use super::lab::{TestNode, eventually, files, is_ready, service, swarm};
+use crate::node::is_joined;
 
 /// A different address for the same host.
 fn elsewhere(node: &TestNode) -> String {
@@ -135,7 +135,7 @@ async fn swarm_snapshot_restores_services_and_tokens_on_another_host() {
     let found = two.service("web").await.unwrap();
     assert_eq!((found.id, found.spec), (created.id, created.spec));
     assert_eq!(two.tokens().await, tokens, "who was invited still is");
-    two.client().await.resume_backups(crate::api::ResumeBackupsRequest::default()).await.unwrap();
+    two.client().await.resume_backups(skep_cluster_api::ResumeBackupsRequest::default()).await.unwrap();
     eventually("its tasks run there", || async { (two.host.running().len() == 2).then_some(()) }).await;
 }
 
@@ -194,7 +194,7 @@ async fn worker_falls_back_to_join_address_to_reach_manager() {
         }
     });
     let (listen_addr, token) = (worker.addr.clone(), manager.tokens().await.0);
-    let request = crate::api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
+    let request = skep_cluster_api::JoinRequest { listen_addr, token, remote_addrs, ..Default::default() };
     worker.client().await.join(request).await.unwrap();
     let read_state = || async { std::fs::read_to_string(worker.root().join("swarm/state.json")).ok() };
     eventually("the manager's own address", || async { read_state().await?.contains(&manager.addr).then_some(()) })

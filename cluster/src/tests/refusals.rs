@@ -4,23 +4,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use crate::Error;
-use crate::api::ca_client::CaClient;
-use crate::api::control_client::ControlClient;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::raft_client::RaftClient;
-use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::api::{
+use http_body_util::StreamBody;
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::raft_client::RaftClient;
+use skep_cluster_api::raft_membership_client::RaftMembershipClient;
+use skep_cluster_api::{
     CreateAttachmentRequest, CreateJoinTokenRequest, GetRootCaRequest, GetTaskRequest, HeartbeatRequest,
     IssueCertificateRequest, JoinRaftRequest, ListNodesRequest, ListTasksRequest, NodeRole, RaftMessage,
     RemoveJoinTokenRequest, RemoveNodeRequest, SessionRequest, TakeOverRequest, Task, TaskState, TaskStatus,
     TaskStatusUpdate, UpdateTaskStatusRequest,
 };
-use crate::ca::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use crate::env::AgentEnv;
-use crate::timing::Timing;
-use crate::transport::{Caller, Credentials, Peers, Tls};
-use http_body_util::StreamBody;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::pki::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+use skep_cluster_transport::{Caller, Credentials, Peers, Tls};
 use skep_common::ErrorKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -88,8 +88,8 @@ async fn every_swarm_rpc_service_authorizes_by_client_certificate() {
     worker.join(&token, &manager).await.unwrap();
 
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let anonymous = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let anonymous = crate::transport::channel_with_tls_config(
+    let anonymous = skep_cluster_transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let anonymous = skep_cluster_transport::channel_with_tls_config(
         &manager.addr,
         Timing::default(),
         &AgentEnv::system().clock,
@@ -175,8 +175,8 @@ async fn anonymous_swarm_requests_have_size_and_time_limits() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let trusted = std::fs::read(manager.root().join("swarm/certificates/root-ca.crt")).unwrap();
-    let anonymous = crate::transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
-    let anonymous = crate::transport::channel_with_tls_config(
+    let anonymous = skep_cluster_transport::pinned_client(&trusted, &AgentEnv::system().clock).unwrap();
+    let anonymous = skep_cluster_transport::channel_with_tls_config(
         &manager.addr,
         Timing::default(),
         &AgentEnv::system().clock,
@@ -226,7 +226,7 @@ async fn join_with_wrong_token_is_rejected_and_leaves_no_state() {
     assert_eq!(manager.nodes().await.unwrap().len(), 1, "a refused join makes no node");
 
     // Rotation invalidates the old token; the node can still join with the new one.
-    let rotate = crate::api::UpdateClusterRequest { rotate_worker_token: true, ..Default::default() };
+    let rotate = skep_cluster_api::UpdateClusterRequest { rotate_worker_token: true, ..Default::default() };
     manager.client().await.update_cluster(rotate).await.unwrap();
     let refused = node.join(&token, &manager).await.unwrap_err();
     assert!(refused.message().starts_with("invalid join token: "), "{refused}");

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::api::ca_client::CaClient;
-use crate::api::control_client::ControlClient;
-use crate::api::{
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::{
     GetClusterRequest, GetRootCaRequest, ListNodesRequest, Node, NodeRole, RemoveNodeRequest, RootCa, RotateRoot,
     UpdateClusterRequest,
 };
-use crate::env::AgentEnv;
-use crate::timing::Timing;
-use crate::transport::{Credentials, Peers, Tls};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::{Credentials, Peers, Tls};
 use skep_common::ErrorKind;
 
 use super::lab::{TestNode, eventually, is_ready, swarm};
@@ -19,7 +19,7 @@ async fn root(node: &TestNode) -> Option<RootCa> {
     node.client().await.get_cluster(GetClusterRequest {}).await.ok()?.cluster?.root_ca
 }
 
-async fn rotate(node: &TestNode, next: RotateRoot) -> Result<(), crate::Error> {
+async fn rotate(node: &TestNode, next: RotateRoot) -> Result<(), skep_cluster_model::error::Error> {
     let request = UpdateClusterRequest { rotate_root: Some(next), ..UpdateClusterRequest::default() };
     let changed = node.client().await.update_cluster(request).await?.cluster.unwrap().root_ca.unwrap();
     assert!(changed.signer().key_pem.is_empty(), "the next root's key must never leave the managers");
@@ -129,8 +129,8 @@ async fn root_ca_rotation_accepts_supplied_root_and_rejects_mismatched_key() {
     let manager = TestNode::start("m1");
     manager.init().await;
     let previous = root(&manager).await.unwrap();
-    let supplied = crate::ca::new_root(std::time::SystemTime::now()).unwrap();
-    let other = crate::ca::new_root(std::time::SystemTime::now()).unwrap();
+    let supplied = skep_cluster_transport::pki::new_root(std::time::SystemTime::now()).unwrap();
+    let other = skep_cluster_transport::pki::new_root(std::time::SystemTime::now()).unwrap();
     let next = |key: &str| RotateRoot { cert_pem: supplied.cert_pem.clone().into(), key_pem: key.to_owned().into() };
     let refused = rotate(&manager, next(&other.key_pem)).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::BadArgument);

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE;
+use skep_cluster_api::{
     Annotations, BlobKind, BlobReference, CreateBlobRequest, CreateServiceRequest, RemoveServiceRequest,
     ReplicatedService, ServiceSpec, UpdateBlobRequest, UpdateServiceRequest, service_spec,
 };
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE;
 
 use super::lab::{TestNode, eventually, files, service};
 

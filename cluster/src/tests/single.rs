@@ -1,15 +1,15 @@
 //! Tests of a single-node swarm.
 
-use crate::api::{
+use skep_cluster_api::{
     Annotations, BlobKind, ClusterSpec, CreateBlobRequest, CreateServiceRequest, GetBlobRequest, GetServiceRequest,
     InfoRequest, InitRequest, ListNetworksRequest, ListServicesRequest, RemoveServiceRequest, UpdateServiceRequest,
     service_spec,
 };
-use crate::client::{Client, ClientError};
-use crate::node::{NodeConfig, NodeError, is_joined, run_until, socket_path};
+use skep_cluster_transport::client::{Client, ClientError, socket_path};
 use tokio_util::sync::CancellationToken;
 
 use super::lab::{TestNode, eventually, files, is_ready, service};
+use crate::node::{NodeConfig, NodeError, is_joined, run_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_node_inits_swarm_runs_service_and_leaves() {

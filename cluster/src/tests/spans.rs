@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use crate::api::{ListTasksRequest, RemoveServiceRequest};
+use skep_cluster_api::{ListTasksRequest, RemoveServiceRequest};
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Level};
 
@@ -69,14 +69,14 @@ async fn task_id_appears_in_log_spans_of_every_swarm_component() {
     client.remove_service(RemoveServiceRequest { r#ref: service.id }).await.unwrap();
     let task = format!("task.id={followed}");
     for needles in [
-        ["reconciler.name=\"orchestrator\"", "skep_cluster::reconciler: decided"],
-        ["reconciler.name=\"allocator\"", "skep_cluster::reconciler: decided"],
-        ["reconciler.name=\"scheduler\"", "skep_cluster::reconciler: decided"],
-        ["skep_cluster::dispatcher::feeds: sent to its node", "remove=false"],
-        ["skep_cluster::agent::task: task", "state=Preparing"],
-        ["skep_cluster::dispatcher: its node reports", "state=Some(Running)"],
-        ["skep_cluster::agent::task: task", "state=Shutdown"],
-        ["skep_cluster::dispatcher::feeds: sent to its node", "remove=true"],
+        ["reconciler.name=\"orchestrator\"", "skep_cluster_manager::reconciler: decided"],
+        ["reconciler.name=\"allocator\"", "skep_cluster_manager::reconciler: decided"],
+        ["reconciler.name=\"scheduler\"", "skep_cluster_manager::reconciler: decided"],
+        ["skep_cluster_manager::dispatcher::feeds: sent to its node", "remove=false"],
+        ["skep_cluster_agent::task: task", "state=Preparing"],
+        ["skep_cluster_manager::dispatcher: its node reports", "state=Some(Running)"],
+        ["skep_cluster_agent::task: task", "state=Shutdown"],
+        ["skep_cluster_manager::dispatcher::feeds: sent to its node", "remove=true"],
     ] {
         // Each component logs within this task's span, and no other task's.
         let lines = log.until_said(&[needles[0], needles[1], "task{", &task]).await;
@@ -98,7 +98,7 @@ async fn request_log_span_names_method_and_caller() {
     log.until_said(&[
         "request{method=\"/skep.v1.Control/CreateService\"",
         &manager_field,
-        "skep_cluster::control::group_commit: committed",
+        "skep_cluster_manager::control::group_commit: committed",
     ])
     .await;
     // From another node, over TLS.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::api::{
+use skep_cluster_api::{
     ClusterSpec, GetClusterRequest, InitRequest, Node, NodeRole, NodeState, QuorumRequest, Reachability,
     RemoveNodeRequest, UpdateClusterRequest,
 };
@@ -54,12 +54,12 @@ async fn swarm_state_survives_killing_leader_and_then_all_managers() {
     assert_eq!((web_again.id, web_again.spec), (web.id, web.spec));
     assert_eq!(nodes[1].service("second").await.unwrap().spec, second_service.spec);
     let relisted = nodes[2].nodes().await.unwrap();
-    let ids = |nodes: &[crate::api::Node]| nodes.iter().map(|node| node.id.clone()).collect::<Vec<_>>();
+    let ids = |nodes: &[skep_cluster_api::Node]| nodes.iter().map(|node| node.id.clone()).collect::<Vec<_>>();
     assert_eq!(ids(&relisted), ids(&listed));
 }
 
-fn are_reachable(listed: &[crate::api::Node], count: usize) -> Option<()> {
-    let reachable = |node: &&crate::api::Node| {
+fn are_reachable(listed: &[skep_cluster_api::Node], count: usize) -> Option<()> {
+    let reachable = |node: &&skep_cluster_api::Node| {
         node.manager_status.as_ref().is_some_and(|status| status.reachability() == Reachability::Reachable)
     };
     (listed.iter().filter(reachable).count() == count).then_some(())
@@ -241,7 +241,7 @@ async fn requests_fail_without_hanging_when_quorum_is_lost() {
 async fn manager_demoted_and_promoted_while_down_rejoins_as_new_raft_member() {
     let mut nodes = swarm(&["m1", "m2", "m3"]).await;
     let id = nodes[2].id().await;
-    let raft_id = |node: crate::api::Node| node.manager_status.map(|status| status.raft_id);
+    let raft_id = |node: skep_cluster_api::Node| node.manager_status.map(|status| status.raft_id);
     let before = eventually("it is a manager", || async { nodes[0].node(&id).await.and_then(raft_id) }).await;
     nodes[2].kill();
     for role in [NodeRole::Worker, NodeRole::Manager] {

@@ -8,13 +8,14 @@
 
 use std::borrow::Cow;
 
+use skep_cluster_api::{Admission, StoreAction};
+use skep_cluster_model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
+
 use super::View;
-use crate::api::{Admission, StoreAction};
-use crate::model::{Service, Task, UpdateState, UpdateStatus, requires_replacement};
 
 /// Whether a service's current spec may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AdmissionState {
+pub enum AdmissionState {
     Admitted,
     /// Only the previous spec may run.
     Withheld,
@@ -23,22 +24,9 @@ pub(crate) enum AdmissionState {
     Never,
 }
 
-impl Service {
-    /// Whether the service is a job without a schedule.
-    pub(crate) fn is_one_time_job(&self) -> bool {
-        self.spec.mode.is_job() && self.spec.schedule.is_none()
-    }
-
-    /// Whether the service's spec is the result of a rollback, according to its update status.
-    pub fn has_rollback_status(&self) -> bool {
-        use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
-        matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
-    }
-}
-
 impl View {
     /// Whether the service's current spec may run.
-    pub(crate) fn admission(&self, service: &Service) -> AdmissionState {
+    pub fn admission(&self, service: &Service) -> AdmissionState {
         if self.current_admission(service).is_some() {
             return AdmissionState::Admitted;
         }
@@ -58,7 +46,7 @@ impl View {
 
     /// Returns the service definition from which to create tasks. While the new spec waits for its `--after` dependencies, this is a
     /// temporary copy with the previous spec and a paused update. That copy must never be written to the store.
-    pub(crate) fn admitted_service<'a>(&self, service: &'a Service) -> Cow<'a, Service> {
+    pub fn admitted_service<'a>(&self, service: &'a Service) -> Cow<'a, Service> {
         if self.admission(service) != AdmissionState::Withheld {
             return Cow::Borrowed(service);
         }
@@ -83,7 +71,7 @@ impl View {
 
     /// Returns the service's stored `Admission` record, which lets its tasks start. Returns `None` unless the record applies to the current
     /// spec or, for a one-time job, to the current run.
-    pub(crate) fn current_admission(&self, service: &Service) -> Option<&Admission> {
+    pub fn current_admission(&self, service: &Service) -> Option<&Admission> {
         self.record::<Admission>(&service.id).filter(|admission_record| match service.is_one_time_job() {
             true => admission_record.job_iteration == service.job_iteration(),
             false => {
@@ -93,7 +81,7 @@ impl View {
     }
 
     /// The service's tasks, including ended ones, that are not held back by a dependency. Placeholder tasks for missed runs are excluded.
-    pub(crate) fn admitted_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    pub fn admitted_tasks<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = &'a Task> {
         let is_job = service.spec.mode.is_job();
         let tasks = self.tasks_of_service(&service.id).map(AsRef::as_ref);
         tasks.filter(move |task: &&Task| task.waits_for.is_empty() && (!is_job || task.job_iteration.is_some()))
@@ -117,7 +105,7 @@ impl View {
 
     /// Returns the store action that records that the `--after` conditions are met for the service's current spec and, for a one-time job,
     /// its current run.
-    pub(crate) fn admit_spec(&self, service: &Service) -> StoreAction {
+    pub fn admit_spec(&self, service: &Service) -> StoreAction {
         let job_admission = self.current_admission(service).filter(|_| service.is_one_time_job());
         self.put_admission(service, job_admission.copied().unwrap_or_default())
     }
@@ -128,14 +116,14 @@ impl View {
     }
 
     /// Records `service rollback` of a job, which has no update status that would show it.
-    pub(crate) fn record_job_rollback(&self, service: &Service) -> Option<StoreAction> {
+    pub fn record_job_rollback(&self, service: &Service) -> Option<StoreAction> {
         (service.spec.mode.is_job() && self.was_ever_admitted(service)).then(|| self.admit_rollback(service))
     }
 
-    /// Like [`Self::admit_rollback`], but prevents a rolled-back one-time job from running again. The job gets a new iteration with no
+    /// Like `admit_rollback`, but prevents a rolled-back one-time job from running again. The job gets a new iteration with no
     /// tasks, which stops the previous iteration and counts as completed. The caller must commit the modified `service` together with the
     /// returned action.
-    pub(crate) fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> StoreAction {
+    pub fn skip_job_run(&self, service: &mut Service, now_ns: i64) -> StoreAction {
         if !service.is_one_time_job() {
             return self.admit_rollback(service);
         }
@@ -150,12 +138,12 @@ impl View {
     }
 
     /// Whether the job's current iteration was created by [`Self::skip_job_run`].
-    pub(crate) fn is_job_run_skipped(&self, service: &Service) -> bool {
+    pub fn is_job_run_skipped(&self, service: &Service) -> bool {
         self.current_admission(service).is_some_and(|record| record.is_run_skipped)
     }
 
     /// The one-time jobs that have started, and that mount one of these volumes or depend on a service that does.
-    pub(crate) fn jobs_depending_on(&self, volumes: &[String]) -> Vec<&Service> {
+    pub fn jobs_depending_on(&self, volumes: &[String]) -> Vec<&Service> {
         let mounts_volume =
             |service: &Service| volumes.iter().any(|name| service.mounts_volume(&service.spec.task, 1, name, None));
         let is_dependent = |job: &&Service| {
@@ -171,13 +159,13 @@ impl View {
     }
 
     /// Marks the jobs that depend on these restored volumes as not run. A manager of the previous release could not read the mark.
-    pub(crate) fn mark_jobs_as_not_run(&self, volumes: &[String]) -> Vec<StoreAction> {
+    pub fn mark_jobs_as_not_run(&self, volumes: &[String]) -> Vec<StoreAction> {
         let mark = |job: &Service| {
             let record = self.current_admission(job).copied().unwrap_or_default();
             self.put_admission(job, Admission { is_data_restored: true, ..record })
         };
         let jobs = self.jobs_depending_on(volumes).into_iter();
-        jobs.filter(|_| super::schema_level(self) == crate::version::LEVEL).map(mark).collect()
+        jobs.filter(|_| super::schema_level(self) == skep_cluster_model::version::LEVEL).map(mark).collect()
     }
 
     fn put_admission(&self, service: &Service, admission_flags: Admission) -> StoreAction {

@@ -1,25 +1,24 @@
 //! Batches concurrent changes into transactions that fit in a Raft log entry.
 
 use prost::Message;
-
-use crate::api::StoreAction;
+use skep_cluster_api::StoreAction;
 
 /// Maximum number of actions batched into one Raft entry. The atomic switchover of a volume move with many slots and volumes may exceed it.
-pub(crate) const TRANSACTION_ACTIONS_MAX: usize = 200;
+pub const TRANSACTION_ACTIONS_MAX: usize = 200;
 /// Maximum bytes of actions batched into one Raft entry; well below the store's limit.
-pub(crate) const TRANSACTION_BYTES_MAX: usize = 2 << 20;
+pub const TRANSACTION_BYTES_MAX: usize = 2 << 20;
 
 /// The changes that are batched into one transaction.
 #[derive(Debug, Default)]
-pub(crate) struct TransactionBatch {
-    pub(crate) actions: Vec<StoreAction>,
+pub struct TransactionBatch {
+    pub actions: Vec<StoreAction>,
     /// The number of atomic action groups in the transaction.
-    pub(crate) units: usize,
+    pub units: usize,
 }
 
 /// Batches atomic action groups into transactions of at most `max_actions` actions and [`TRANSACTION_BYTES_MAX`] bytes. A
 /// single group may exceed either.
-pub(crate) fn batch_into_transactions(
+pub fn batch_into_transactions(
     groups: impl IntoIterator<Item = Vec<StoreAction>>,
     max_actions: usize,
 ) -> Vec<TransactionBatch> {
@@ -47,9 +46,10 @@ pub(crate) fn batch_into_transactions(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::ObjectKind;
+
     use super::*;
-    use crate::api::ObjectKind;
-    use crate::store::remove;
+    use crate::remove;
 
     #[test]
     fn transaction_batching_never_splits_an_atomic_unit() {

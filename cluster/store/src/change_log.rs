@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use skep_cluster_api::{ObjectKind, StoreAction, store_action};
+use skep_cluster_model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 
 use super::View;
 use super::view::object_identity;
-use crate::api::{ObjectKind, StoreAction, store_action};
-use crate::model::{AttachmentId, BlobId, NetworkId, NodeId, ServiceId, TaskId};
 
 /// The recently changed keys, by version. Cheap to clone.
 #[derive(Debug, Clone)]
-pub(crate) struct ChangeLog<K> {
+pub struct ChangeLog<K> {
     steps: OrdMap<u64, Arc<[K]>>,
     /// Total number of keys across all retained versions.
     key_count: usize,
@@ -22,12 +22,12 @@ pub(crate) struct ChangeLog<K> {
 
 impl<K> ChangeLog<K> {
     /// Creates a log that records changes after `version`.
-    pub(crate) fn starting_after(version: u64) -> Self {
+    pub fn starting_after(version: u64) -> Self {
         Self { steps: OrdMap::new(), key_count: 0, forgotten: version }
     }
 
     /// Records the keys changed in `version`, which must exceed all earlier ones. Drops the oldest beyond `max_keys` keys.
-    pub(crate) fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, max_keys: usize) {
+    pub fn record_changed_keys(&mut self, version: u64, keys: Vec<K>, max_keys: usize) {
         if keys.is_empty() {
             return;
         }
@@ -43,7 +43,7 @@ impl<K> ChangeLog<K> {
     }
 
     /// The keys changed after `version`, possibly with duplicates; `None` if they are no longer retained.
-    pub(crate) fn keys_changed_since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
+    pub fn keys_changed_since(&self, version: u64) -> Option<impl Iterator<Item = &K>> {
         let newer_versions = || self.steps.range(version.saturating_add(1)..);
         (version >= self.forgotten).then(|| newer_versions().flat_map(|(_, keys)| keys.iter()))
     }
@@ -51,7 +51,7 @@ impl<K> ChangeLog<K> {
 
 impl<K> ChangeLog<K> {
     /// All retained changes, by version.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
+    pub fn all(&self) -> impl Iterator<Item = &K> {
         self.steps.values().flat_map(|changed_keys| changed_keys.iter())
     }
 }
@@ -64,7 +64,7 @@ impl<K> Default for ChangeLog<K> {
 
 /// Names an object of any kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ObjectId {
+pub enum ObjectId {
     Cluster,
     Node(NodeId),
     Service(ServiceId),
@@ -81,7 +81,7 @@ pub(crate) enum ObjectId {
 
 impl ObjectId {
     /// The ID of the object that the action changes.
-    pub(crate) fn from_action(action: &StoreAction) -> Option<Self> {
+    pub fn from_action(action: &StoreAction) -> Option<Self> {
         let (kind, id) = match action.action.as_ref()? {
             store_action::Action::Create(object) | store_action::Action::Update(object) => {
                 let (kind, id, _) = object_identity(object)?;
@@ -109,24 +109,24 @@ impl ObjectId {
 
 /// The objects that may differ between two views, including those that exist in only one.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct ChangedObjects {
+pub struct ChangedObjects {
     /// Whether the cluster object changed.
-    pub(crate) cluster: bool,
-    pub(crate) nodes: BTreeSet<NodeId>,
-    pub(crate) services: BTreeSet<ServiceId>,
-    pub(crate) tasks: BTreeSet<TaskId>,
-    pub(crate) networks: BTreeSet<NetworkId>,
-    pub(crate) attachments: BTreeSet<AttachmentId>,
-    pub(crate) blobs: BTreeSet<BlobId>,
+    pub cluster: bool,
+    pub nodes: BTreeSet<NodeId>,
+    pub services: BTreeSet<ServiceId>,
+    pub tasks: BTreeSet<TaskId>,
+    pub networks: BTreeSet<NetworkId>,
+    pub attachments: BTreeSet<AttachmentId>,
+    pub blobs: BTreeSet<BlobId>,
     /// Whether any volume copy, volume operation or record changed.
-    pub(crate) volumes: bool,
+    pub volumes: bool,
     /// Whether any route certificate or issuing authority changed.
-    pub(crate) certificates: bool,
+    pub certificates: bool,
 }
 
 impl ChangedObjects {
     /// Marks every object in `view` as changed.
-    pub(crate) fn all(view: &View) -> Self {
+    pub fn all(view: &View) -> Self {
         Self {
             cluster: true,
             volumes: true,

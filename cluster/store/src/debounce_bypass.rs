@@ -35,7 +35,7 @@ impl UrgencyLimiter {
 /// Tracks how many more times a control loop may skip its debounce delay. The allowance is reset to `max_skips` after an idle period, and
 /// after a service change that `UrgencyLimiter` accepts.
 #[derive(Debug)]
-pub(crate) struct DebounceBypass {
+pub struct DebounceBypass {
     max_skips: usize,
     skips_left: usize,
     urgency: UrgencyLimiter,
@@ -43,13 +43,13 @@ pub(crate) struct DebounceBypass {
 
 impl DebounceBypass {
     /// Allows debouncing to be skipped `max_skips` times, initially and after each reset.
-    pub(crate) fn new(max_skips: usize) -> Self {
+    pub fn new(max_skips: usize) -> Self {
         Self { max_skips, skips_left: max_skips, urgency: UrgencyLimiter::default() }
     }
 
     /// Returns true if a service has changed since the last call and the rate limit allows skipping the debounce delay. If so, resets
     /// `skips_left` to `max_skips`.
-    pub(crate) fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
+    pub fn poll_urgent_change(&mut self, view: &View, now: Instant) -> bool {
         let is_urgent = self.urgency.poll_urgent_change(view, now);
         if is_urgent {
             self.skips_left = self.max_skips;
@@ -58,7 +58,7 @@ impl DebounceBypass {
     }
 
     /// Whether the next pass may skip debouncing. If so, one bypass is consumed.
-    pub(crate) fn try_skip_debounce(&mut self, view: &View, now: Instant, was_idle: bool) -> bool {
+    pub fn try_skip_debounce(&mut self, view: &View, now: Instant, was_idle: bool) -> bool {
         if self.poll_urgent_change(view, now) || was_idle {
             self.skips_left = self.max_skips;
         }
@@ -66,17 +66,18 @@ impl DebounceBypass {
     }
 
     /// Discards the remaining allowance for skipping the debounce delay.
-    pub(crate) fn discard_remaining_bypasses(&mut self) {
+    pub fn discard_remaining_bypasses(&mut self) {
         self.skips_left = 0;
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{StoreAction, StoreTransaction};
+    use skep_cluster_model::{Service, Task};
+
     use super::*;
-    use crate::api::{StoreAction, StoreTransaction};
-    use crate::model::{Service, Task};
-    use crate::store::create;
+    use crate::create;
 
     #[test]
     fn service_changes_bypass_debounce_up_to_a_burst_limit() {

@@ -3,11 +3,12 @@
 //!
 //! **A swarm of several nodes switches only after each has received ESP from its peers**, because a blocked node would be cut off.
 
+use skep_cluster_api::{ReleaseData, StoreAction};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{ENCRYPTED, Network, Node, has_public_address, is_encrypted};
+
 use super::schema_version::schema_level;
 use super::{View, remove_record, update};
-use crate::api::{ReleaseData, StoreAction};
-use crate::model::{ENCRYPTED, Network, Node, has_public_address, is_encrypted};
-use crate::version::LEVEL;
 
 /// The keys of the empty records that hold the setting. At most one exists.
 const ON: &str = "/encrypt";
@@ -38,7 +39,7 @@ impl View {
     }
 
     /// Whether an overlay should be encrypted and is not.
-    pub(crate) fn awaits_encryption(&self) -> bool {
+    pub fn awaits_encryption(&self) -> bool {
         let networks = || self.networks().values();
         let is_plain_by_choice = |network: &Network| !has_no_setting(network) && !network.is_encrypted();
         let is_off = self.has_flag(OFF) || networks().any(|it| it.spec.ingress && is_plain_by_choice(it));
@@ -49,12 +50,12 @@ impl View {
     }
 
     /// Whether the nodes are to probe ESP. A manager of the previous release could not store their results.
-    pub(crate) fn probes_esp(&self) -> bool {
+    pub fn probes_esp(&self) -> bool {
         schema_level(self) == LEVEL && self.awaits_encryption()
     }
 
     /// Why a swarm that awaits encryption has not switched; `None` if nothing is in the way.
-    pub(crate) fn encryption_obstacle(&self) -> Option<String> {
+    pub fn encryption_obstacle(&self) -> Option<String> {
         if schema_level(self) < LEVEL {
             return Some("not all managers are upgraded".to_owned());
         }
@@ -70,7 +71,7 @@ impl View {
     }
 
     /// Encrypts the ingress network, and every overlay that has no option of its own.
-    pub(crate) fn switch_to_encryption(&self) -> Vec<StoreAction> {
+    pub fn switch_to_encryption(&self) -> Vec<StoreAction> {
         let is_plain = |network: &Network| has_no_setting(network) || network.spec.ingress && !network.is_encrypted();
         let networks = self.networks().values().filter(|network| is_plain(network)).map(|network| {
             let mut network = Network::clone(network);
@@ -81,7 +82,7 @@ impl View {
     }
 
     /// Stores the operator's choice. Turning it off leaves alone the overlays that have the option from their creator.
-    pub(crate) fn choose_encryption(&self, is_on: bool) -> Vec<StoreAction> {
+    pub fn choose_encryption(&self, is_on: bool) -> Vec<StoreAction> {
         if is_on {
             let is_done = self.has_flag(ON) && !self.networks().values().any(|network| has_no_setting(network));
             let needs_probe = self.members().nth(1).is_some() && !is_done;
@@ -100,7 +101,7 @@ impl View {
     }
 
     /// Encrypts a new overlay if the swarm has switched, unless its own option says otherwise.
-    pub(crate) fn apply_encryption_default(&self, network: &mut Network) {
+    pub fn apply_encryption_default(&self, network: &mut Network) {
         if has_no_setting(network) && self.has_flag(ON) {
             encrypt(network);
         }

@@ -6,11 +6,12 @@
 
 use std::sync::Arc;
 
+use skep_cluster_api::object_facts::Object;
+use skep_cluster_api::{NetworkFacts, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
+use skep_cluster_model::{Blob, BlobKind, Mode, Network, Node, Service, Task, TaskState};
+
 use super::change_log::ObjectId;
 use super::view::View;
-use crate::api::object_facts::Object;
-use crate::api::{NetworkFacts, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
-use crate::model::{Blob, BlobKind, Mode, Network, Node, Service, Task, TaskState};
 
 /// An object that events are emitted for.
 pub(super) enum EventSubject {
@@ -116,7 +117,7 @@ pub(super) fn is_task_event(event: &SwarmEvent) -> bool {
 }
 
 /// Reconstructs a task's history when its events are gone: that it ran, and its current state.
-pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
+pub fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
     let current_facts = EventSubject::Task(task.clone()).event_attributes();
     let facts_in_state = |state: TaskState| {
         let mut task_attributes = current_facts.clone();
@@ -142,7 +143,7 @@ pub(crate) fn reconstruct_task_events(task: &Arc<Task>) -> Vec<SwarmEvent> {
 }
 
 /// The event for a service that has converged: all its tasks run as specified, `after_ns` after the change began.
-pub(crate) fn converged_event(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
+pub fn converged_event(service: &Arc<Service>, time_ns: i64, after_ns: i64) -> SwarmEvent {
     let current_attributes = Some(EventSubject::Service(service.clone()).event_attributes());
     SwarmEvent {
         id: service.id.to_string(),
@@ -189,7 +190,7 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
         node_name: String::new(),
         image: task.spec.container.image.clone(),
         state: task.state().into(),
-        container: task.status.container.clone().map(|it| crate::api::ContainerStatus { data: None, ..it }),
+        container: task.status.container.clone().map(|it| skep_cluster_api::ContainerStatus { data: None, ..it }),
         err: task.status.err.clone(),
     }
 }
@@ -197,10 +198,11 @@ fn task_event_attributes(task: &Task) -> TaskFacts {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, StoreAction, StoreTransaction};
+    use skep_cluster_model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
+
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::model::{Autoscale, AutoscaleStatus, JobStatus, ServiceSpec, TaskStatus};
-    use crate::store::{create, remove, update};
+    use crate::{create, remove, update};
 
     /// A store that returns each transaction's events, as the objects' names before and after it.
     #[derive(Default)]

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use crate::model::constraints::{self, Constraint};
-use crate::model::{NetworkId, Node, Service};
+use skep_cluster_model::constraints::{self, Constraint};
+use skep_cluster_model::{NetworkId, Node, Service};
 
 /// A property by which services are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ServiceGroup {
+pub enum ServiceGroup {
     /// Services that start after other services.
     Ordered,
     /// Services that are rebalanced automatically, or for which a rebalance was requested once.
@@ -45,7 +45,7 @@ impl ServiceGroup {
 
 /// A property by which nodes are indexed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum NodeGroup {
+pub enum NodeGroup {
     /// Nodes that were admitted, but have not connected yet.
     Unseen,
     /// Nodes that accept no tasks.
@@ -69,9 +69,10 @@ impl NodeGroup {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, StoreAction, StoreTransaction};
+
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::store::{View, create, remove, update};
+    use crate::{View, create, remove, update};
 
     /// Applies `actions`, and returns the numbers of rebalanced services and unavailable nodes. A view restored from a snapshot must agree.
     fn after(view: &mut View, actions: Vec<StoreAction>) -> [usize; 2] {

@@ -1,7 +1,11 @@
-//! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries.
+//! The replicated state: [`View`] is an immutable snapshot, changed only by committed raft entries. [`raft`] replicates it.
+
+#![allow(missing_docs, reason = "only the other crates of the swarm use this one")]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods))]
 
 mod admission;
-pub(crate) mod alerts;
+pub mod alerts;
+pub mod backup;
 mod batch;
 mod change_log;
 mod debounce_bypass;
@@ -9,52 +13,51 @@ mod encryption;
 mod events;
 mod groups;
 mod inert;
-#[cfg(any(test, feature = "sim"))]
-mod memory;
+mod migrate;
 mod names;
+mod problem_settings;
 mod proxy_options;
 mod queries;
+pub mod raft;
 mod reader;
 mod records;
-pub(crate) mod releases;
+pub mod releases;
 mod requests;
+pub mod route_memory;
 mod routes;
-pub(crate) mod runs;
+pub mod runs;
 mod schema_version;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod view;
 mod volume_data;
 mod volumes;
 
-#[cfg(test)]
-pub(crate) use self::batch::TRANSACTION_BYTES_MAX;
-pub(crate) use self::batch::{TRANSACTION_ACTIONS_MAX, TransactionBatch, batch_into_transactions};
-pub(crate) use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
-pub(crate) use self::debounce_bypass::DebounceBypass;
-pub(crate) use self::events::{converged_event, reconstruct_task_events};
-pub(crate) use self::schema_version::{
-    UnsupportedByManagers, check_actions_fit_level, downgrade_for_managers, field_unknown_to_previous_agents,
-    schema_level,
-};
-pub(crate) use admission::AdmissionState;
-pub(crate) use groups::{NodeGroup, ServiceGroup};
-#[cfg(any(test, feature = "sim"))]
-pub(crate) use memory::MemoryStore;
-pub(crate) use reader::{ChangeReader, ViewChanges};
-pub(crate) use records::remove_record;
-pub(crate) use view::{ApplyError, Table, View};
-pub(crate) use volumes::ServiceSlot;
-
-use crate::version::LEVEL;
+#[cfg(any(test, feature = "testing"))]
+pub use self::batch::TRANSACTION_BYTES_MAX;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use skep_cluster_api::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, store_action};
+use skep_cluster_model::version::LEVEL;
 use tokio::sync::watch;
 
-use crate::api::{Object, ObjectKind, ObjectRef, StoreAction, StoreTransaction, store_action};
+pub use self::batch::{TRANSACTION_ACTIONS_MAX, TransactionBatch, batch_into_transactions};
+pub use self::change_log::{ChangeLog, ChangedObjects, ObjectId};
+pub use self::debounce_bypass::DebounceBypass;
+pub use self::events::{converged_event, reconstruct_task_events};
+pub(crate) use self::schema_version::{UnsupportedByManagers, downgrade_for_managers, schema_level};
+pub use self::schema_version::{check_actions_fit_level, field_unknown_to_previous_agents};
+pub use admission::AdmissionState;
+pub use groups::{NodeGroup, ServiceGroup};
+pub use reader::{ChangeReader, ViewChanges};
+pub use records::remove_record;
+pub use view::{ApplyError, Table, View};
+pub use volumes::ServiceSlot;
 
 /// Why a transaction was not committed. Transactions never commit partially.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum ProposeError {
+pub enum ProposeError {
     /// An object was changed or removed since it was read: read again and decide again.
     #[error("update out of sequence")]
     Conflict(#[from] ApplyError),
@@ -65,7 +68,7 @@ pub(crate) enum ProposeError {
         leader: Option<String>,
     },
     /// No majority of managers responded in time. The transaction may still be committed later.
-    #[error("{}", crate::error::NO_LEADER)]
+    #[error("{}", skep_cluster_model::error::NO_LEADER)]
     NoQuorum,
     /// The transaction exceeds the size limit of a log entry.
     #[error("a change of {bytes} bytes is too large for the replicated store")]
@@ -86,7 +89,7 @@ pub(crate) enum ProposeError {
 
 /// The replicated store's interface for the reconcilers and the control API.
 #[async_trait]
-pub(crate) trait Store: Send + Sync + 'static {
+pub trait Store: Send + Sync + 'static {
     /// The newest committed state on this manager.
     fn view(&self) -> Arc<View>;
 
@@ -115,19 +118,19 @@ pub(crate) trait Store: Send + Sync + 'static {
 
 /// Held from reading the view until the commit by code that allocates unique values. Object versions guard against
 /// concurrent updates, but not against concurrent creations.
-pub(crate) type AllocationLock = Arc<tokio::sync::Mutex<()>>;
+pub type AllocationLock = Arc<tokio::sync::Mutex<()>>;
 
 /// Returns the store action that creates `object`.
-pub(crate) fn create(object: impl Into<Object>) -> StoreAction {
+pub fn create(object: impl Into<Object>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Create(object.into())) }
 }
 
 /// An update action; applied only if the object's `meta.version` is still the stored one.
-pub(crate) fn update(object: impl Into<Object>) -> StoreAction {
+pub fn update(object: impl Into<Object>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Update(object.into())) }
 }
 
 /// A remove action. Removing a missing object is not an error.
-pub(crate) fn remove(kind: ObjectKind, id: impl Into<String>) -> StoreAction {
+pub fn remove(kind: ObjectKind, id: impl Into<String>) -> StoreAction {
     StoreAction { action: Some(store_action::Action::Remove(ObjectRef { kind: kind.into(), id: id.into() })) }
 }

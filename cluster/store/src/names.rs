@@ -4,9 +4,9 @@ use std::borrow::Borrow;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use skep_cluster_model::{Blob, Network, Service};
 
 use super::view::Table;
-use crate::model::{Blob, Network, Service};
 
 /// An object with a name, which need not be unique.
 pub(super) trait Named {
@@ -82,8 +82,9 @@ impl<K: Ord + Clone + Default + Borrow<str>, V: Named> NamedTable<K, V> {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::{Annotations, ServiceId, ServiceSpec};
+
     use super::*;
-    use crate::model::{Annotations, ServiceId, ServiceSpec};
 
     fn put(table: &mut NamedTable<ServiceId, Service>, id: &str, name: &str) {
         let annotations = Annotations { name: name.into(), ..Annotations::default() };

@@ -3,36 +3,37 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_cluster_model::{NetworkId, Node, NodeId, ServiceId, Task};
+
 use super::{ChangedObjects, View};
-use crate::model::{NetworkId, Node, NodeId, ServiceId, Task};
 
 /// Tracks changes since the last view read.
 #[derive(Debug, Default)]
-pub(crate) struct ChangeReader {
+pub struct ChangeReader {
     last: Option<(View, i64)>,
 }
 
 /// The objects that differ between the current swarm state and the state that a `ChangeReader` last read.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ViewChanges {
+pub struct ViewChanges {
     /// The cluster has changed.
-    pub(crate) cluster: bool,
+    pub cluster: bool,
     /// Services that changed, or whose tasks changed.
-    pub(crate) services: BTreeSet<ServiceId>,
+    pub services: BTreeSet<ServiceId>,
     /// Nodes that changed, or whose task resource usage or standalone containers changed.
-    pub(crate) nodes: BTreeSet<NodeId>,
+    pub nodes: BTreeSet<NodeId>,
     /// The subset of `nodes` that changed in a way that affects tasks; load balancer addresses do not count.
-    pub(crate) altered: BTreeSet<NodeId>,
+    pub altered: BTreeSet<NodeId>,
     /// Networks that have changed.
-    pub(crate) networks: BTreeSet<NetworkId>,
+    pub networks: BTreeSet<NetworkId>,
     /// Whether any volume copy, volume operation or generic record has changed.
-    pub(crate) volumes: bool,
+    pub volumes: bool,
 }
 
 impl ChangeReader {
     /// The changes since the previous view. `None` means anything may have changed: on the first view, or after the
     /// clock was set back, since past deadlines may be in the future again.
-    pub(crate) fn read_changes(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
+    pub fn read_changes(&mut self, view: &View, now_ns: i64) -> Option<ViewChanges> {
         let (last_view, last_ns) = self.last.replace((view.clone(), now_ns))?;
         if now_ns < last_ns || view.version() < last_view.version() {
             return None;
@@ -99,10 +100,11 @@ fn is_same_for_tasks(old_node: Option<&Arc<Node>>, new_node: Option<&Arc<Node>>)
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, StoreAction, StoreTransaction};
+    use skep_cluster_model::{NodeAttachment, NodeState, TaskState};
+
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::model::{NodeAttachment, NodeState, TaskState};
-    use crate::store::{create, remove, update};
+    use crate::{create, remove, update};
 
     fn commit(view: &mut View, actions: Vec<StoreAction>) {
         let transaction = StoreTransaction { actions, ..StoreTransaction::default() };

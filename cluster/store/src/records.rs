@@ -1,13 +1,13 @@
 //! Typed access to records: the store objects of the kinds in `records.proto`, which share one table.
 
+use skep_cluster_api::record::Body;
+use skep_cluster_api::store_action::Action;
+use skep_cluster_api::{self as api, Object, ObjectKind, Record, StoreAction};
+
 use super::{View, remove};
-use crate::api;
-use crate::api::record::Body;
-use crate::api::store_action::Action;
-use crate::api::{Object, ObjectKind, Record, StoreAction};
 
 /// A protobuf message type that can be saved in the swarm store as the body of a generic `Record` object.
-pub(crate) trait RecordBody: Sized + 'static {
+pub trait RecordBody: Sized + 'static {
     /// The prefix of the store IDs of all records of this kind.
     const PREFIX: &'static str;
 
@@ -57,29 +57,29 @@ fn record_id<T: RecordBody>(key: &str) -> String {
     [T::PREFIX, key].concat()
 }
 
-pub(crate) fn remove_record<T: RecordBody>(key: &str) -> StoreAction {
+pub fn remove_record<T: RecordBody>(key: &str) -> StoreAction {
     remove(ObjectKind::Record, record_id::<T>(key))
 }
 
 impl View {
-    pub(crate) fn record<T: RecordBody>(&self, key: &str) -> Option<&T> {
+    pub fn record<T: RecordBody>(&self, key: &str) -> Option<&T> {
         T::from_record(self.records.get(&record_id::<T>(key))?)
     }
 
     /// When a record was last written, in nanoseconds since the epoch.
-    pub(crate) fn record_updated_ns<T: RecordBody>(&self, key: &str) -> Option<i64> {
+    pub fn record_updated_ns<T: RecordBody>(&self, key: &str) -> Option<i64> {
         Some(self.records.get(&record_id::<T>(key))?.meta?.updated_at_ns)
     }
 
     /// All records of one kind, with their keys.
-    pub(crate) fn records<T: RecordBody>(&self) -> impl Iterator<Item = (&str, &T)> {
+    pub fn records<T: RecordBody>(&self) -> impl Iterator<Item = (&str, &T)> {
         let from_prefix = self.records.range(T::PREFIX.to_owned()..);
         from_prefix.map_while(|(id, record)| id.strip_prefix(T::PREFIX).zip(T::from_record(record)))
     }
 
     /// Returns the store action that saves `body` under `key`, creating or replacing the record. Committing it fails with a conflict if the
     /// record was modified after this `View` was taken.
-    pub(crate) fn put_record<T: RecordBody>(&self, key: &str, body: T) -> StoreAction {
+    pub fn put_record<T: RecordBody>(&self, key: &str, body: T) -> StoreAction {
         let id = record_id::<T>(key);
         let stored_record = self.records.get(&id);
         let new_record = Record {
@@ -94,8 +94,9 @@ impl View {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{BackupRole, StoreTransaction, VolumeData};
+
     use super::*;
-    use crate::api::{BackupRole, StoreTransaction, VolumeData};
 
     #[test]
     fn store_records_are_versioned_listed_by_kind_and_snapshotted() {

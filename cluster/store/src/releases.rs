@@ -3,28 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
+use skep_cluster_model::Service;
 
 use super::records::RecordBody;
 use super::{AdmissionState, View, remove_record};
-use crate::api::{MountType, Release, ReleaseData, ReleaseFailureKind, ReleaseStage, ReleaseState, StoreAction};
-use crate::model::Service;
 
-pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The number of distinct good releases of a stack whose images and secrets are kept for rollbacks.
 const RESTORABLE_MAX: usize = 5;
 /// The key prefix of the empty store records that mark a service as waiting to take over a proxy route from another service. It cannot
 /// collide with a stack release's key, because those never start with a slash.
-pub(crate) const STANDBY_PREFIX: &str = "/standby/";
+pub const STANDBY_PREFIX: &str = "/standby/";
 /// The key prefix of the empty store records that mark a volume as `external` in a stack file. The volume's name follows the prefix.
 const EXTERNAL_VOLUME_PREFIX: &str = "/external-volume/";
 
 /// The record key of a release. A stack's keys sort by release number.
-pub(crate) fn release_key(stack: &str, number: u64) -> String {
+pub fn release_key(stack: &str, number: u64) -> String {
     format!("{stack}/{number:020}")
 }
 
 /// Whether the stack release is still being deployed or rolled back.
-pub(crate) fn is_active(release: &Release) -> bool {
+pub fn is_active(release: &Release) -> bool {
     matches!(release.state(), ReleaseState::Running | ReleaseState::RollingBack)
 }
 
@@ -38,16 +38,16 @@ impl View {
     }
 
     /// The stack's releases, oldest first.
-    pub(crate) fn releases_of(&self, stack: &str) -> Vec<&Release> {
+    pub fn releases_of(&self, stack: &str) -> Vec<&Release> {
         self.records_under(&format!("{stack}/")).into_iter().map(|(_, release)| release).collect()
     }
 
-    pub(crate) fn latest_release(&self, stack: &str) -> Option<&Release> {
+    pub fn latest_release(&self, stack: &str) -> Option<&Release> {
         self.releases_of(stack).pop()
     }
 
     /// The latest release of each stack. Only these can be active.
-    pub(crate) fn latest_releases(&self) -> impl Iterator<Item = &Release> {
+    pub fn latest_releases(&self) -> impl Iterator<Item = &Release> {
         let releases = self.records::<Release>().map(|(_, release)| release);
         releases.coalesce(|older_release, newer_release| {
             if older_release.stack == newer_release.stack {
@@ -60,7 +60,7 @@ impl View {
 
     /// Returns up to `RESTORABLE_MAX` successful releases of `stack`, newest first. Of several releases with identical content, only the
     /// newest is included.
-    pub(crate) fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
+    pub fn restorable_releases(&self, stack: &str) -> Vec<&Release> {
         let successful_releases =
             self.releases_of(stack).into_iter().rev().filter(|candidate| candidate.state() == ReleaseState::Succeeded);
         successful_releases.unique_by(|release| &release.content_digest).take(RESTORABLE_MAX).collect()
@@ -75,7 +75,7 @@ impl View {
     }
 
     /// The images that stack releases need for their pending steps or for a rollback.
-    pub(crate) fn release_images(&self) -> BTreeSet<&String> {
+    pub fn release_images(&self) -> BTreeSet<&String> {
         let services = self.active_and_restorable_releases().flat_map(|release| &release.services);
         let images = services.flat_map(|service| service.mounted_images.iter().chain([&service.image]));
         let baselines = self.latest_releases().flat_map(|release| &release.baseline_images);
@@ -83,7 +83,7 @@ impl View {
     }
 
     /// The versions of a secret, config or registry login that stack releases need for their pending steps or for a rollback.
-    pub(crate) fn versions_kept_by_releases(&self, blob_id: &str) -> BTreeSet<u64> {
+    pub fn versions_kept_by_releases(&self, blob_id: &str) -> BTreeSet<u64> {
         let configs = self
             .records::<Release>()
             .flat_map(|(_, release)| &release.blobs)
@@ -98,14 +98,14 @@ impl View {
             .collect()
     }
 
-    pub(crate) fn is_in_atomic_release(&self, service: &Service) -> bool {
+    pub fn is_in_atomic_release(&self, service: &Service) -> bool {
         let release = service.spec.annotations.labels.get(STACK_LABEL).and_then(|stack| self.latest_release(stack));
         release.is_some_and(|it| is_active(it) && it.options.as_ref().is_some_and(|options| options.atomic))
     }
 
     /// Returns the reason why its stack's latest deployment (release) keeps a newly created `service` from starting, or `None` if the
     /// service may start. Once the deployment has ended, updating the service manually allows it to start.
-    pub(crate) fn release_hold_reason(&self, service: &Service) -> Option<&str> {
+    pub fn release_hold_reason(&self, service: &Service) -> Option<&str> {
         let release = self.latest_release(service.spec.annotations.labels.get(STACK_LABEL)?)?;
         let entry = release.services.iter().find(|entry| entry.service_id == *service.id)?;
         let stage_blocks_start =
@@ -116,7 +116,7 @@ impl View {
     }
 
     /// Keeps the release's hold on each of these services, which get the next spec version without being updated by hand.
-    pub(crate) fn renew_release_holds(&self, services: &[&Service]) -> Vec<StoreAction> {
+    pub fn renew_release_holds(&self, services: &[&Service]) -> Vec<StoreAction> {
         let mut releases = BTreeMap::new();
         for service in services.iter().filter(|it| self.admission(it) == AdmissionState::Never) {
             let stack = self.release_hold_reason(service).and(service.spec.annotations.labels.get(STACK_LABEL));
@@ -129,13 +129,13 @@ impl View {
     }
 
     /// The IDs of the services that are taking over a route. They lose every route conflict, so the route's old owner still serves it.
-    pub(crate) fn standby_services(&self) -> BTreeSet<String> {
+    pub fn standby_services(&self) -> BTreeSet<String> {
         self.records_under::<ReleaseData>(STANDBY_PREFIX).into_iter().map(|(id, _)| id.to_owned()).collect()
     }
 
     /// Records which volumes are external to a stack's service that is being removed. A volume keeps the label of the stack
     /// that created it, so nothing else would show this to a later `stack rm --volumes`.
-    pub(crate) fn record_external_volumes(&self, service: &Service) -> Vec<StoreAction> {
+    pub fn record_external_volumes(&self, service: &Service) -> Vec<StoreAction> {
         let stack = service.spec.annotations.labels.get(STACK_LABEL);
         if stack.is_none() {
             return Vec::new();
@@ -153,7 +153,7 @@ impl View {
         actions.collect()
     }
 
-    pub(crate) fn external_volumes(&self) -> Vec<String> {
+    pub fn external_volumes(&self) -> Vec<String> {
         self.records_under::<ReleaseData>(EXTERNAL_VOLUME_PREFIX).into_iter().map(|(name, _)| name.to_owned()).collect()
     }
 }

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 
 use imbl::{HashMap, OrdMap};
+use skep_cluster_api::{RequestDone, StoreTransaction};
 use skep_common::duration::SECOND_NS;
-
-use crate::api::{RequestDone, StoreTransaction};
 
 /// Maximum number of requests retained.
 const RETAINED_MAX: usize = 4000;

@@ -4,18 +4,18 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{ReleaseData, StoreAction};
 use skep_routes::Memory;
 
-use crate::api::{ReleaseData, StoreAction};
-use crate::store::{View, remove_record};
+use crate::{View, remove_record};
 
 const PREFIX: &str = "/routes/";
 
 /// By service ID.
-pub(crate) type Memories = BTreeMap<String, Memory>;
+pub type Memories = BTreeMap<String, Memory>;
 
 impl View {
-    pub(crate) fn route_memories(&self) -> Memories {
+    pub fn route_memories(&self) -> Memories {
         let records = self.records_under::<ReleaseData>(PREFIX).into_iter();
         records
             .map(|(id, data)| (id.to_owned(), serde_json::from_slice(&data.compressed).unwrap_or_default()))
@@ -23,7 +23,7 @@ impl View {
     }
 
     /// The actions that replace the stored memories with these.
-    pub(crate) fn put_route_memories(&self, memories: &Memories) -> Vec<StoreAction> {
+    pub fn put_route_memories(&self, memories: &Memories) -> Vec<StoreAction> {
         let (stored, empty) = (self.route_memories(), Memory::default());
         let removed = stored.keys().filter(|id| memories.get(*id).is_none_or(|memory| *memory == empty));
         let changed = memories.iter().filter(|(id, memory)| **memory != empty && stored.get(*id) != Some(memory));

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::JobRun;
-use crate::model::{Service, Task, TaskState};
-use crate::store::View;
+use skep_cluster_api::JobRun;
+use skep_cluster_model::{Service, Task, TaskState};
+
+use crate::View;
 
 /// The retained runs, newest first; empty for a service without a schedule.
-pub(crate) fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
+pub fn list_job_runs(view: &View, service: &Service) -> Vec<JobRun> {
     if service.spec.schedule.is_none() {
         return Vec::new();
     }

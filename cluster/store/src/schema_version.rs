@@ -6,13 +6,12 @@
 
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use skep_cluster_api::store_action::Action;
+use skep_cluster_api::{StoreAction, StoreTransaction};
+use skep_cluster_model::version::{LEVEL, PREVIOUS_LEVEL};
+use skep_cluster_model::{Placement, Task, TaskSpec, previous_release};
 
 use super::{View, create};
-use crate::api::store_action::Action;
-use crate::api::{StoreAction, StoreTransaction};
-use crate::model::{Placement, Task, TaskSpec};
-use crate::previous_release;
-use crate::version::{LEVEL, PREVIOUS_LEVEL};
 
 include!(concat!(env!("OUT_DIR"), "/state_fields.rs"));
 
@@ -44,7 +43,7 @@ enum Kind {
     "{field} has to wait until every manager runs a release of skep that supports it: upgrade the other managers, or \
      remove those that are gone (node rm)"
 )]
-pub(crate) struct UnsupportedByManagers {
+pub struct UnsupportedByManagers {
     /// The protobuf field, as `MESSAGE.FIELD`.
     field: String,
 }
@@ -59,7 +58,7 @@ pub(crate) fn schema_level(view: &View) -> u32 {
 ///
 /// # Errors
 /// An action uses a field that a manager may not know. The error names the first one.
-pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
+pub fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Result<(), UnsupportedByManagers> {
     if level == LEVEL {
         return Ok(());
     }
@@ -67,7 +66,7 @@ pub(crate) fn check_actions_fit_level(level: u32, actions: &[StoreAction]) -> Re
 }
 
 /// The first field of a task that an agent of the previous release would ignore. Agents need neither placement nor restart policy.
-pub(crate) fn field_unknown_to_previous_agents(spec: &TaskSpec) -> Option<String> {
+pub fn field_unknown_to_previous_agents(spec: &TaskSpec) -> Option<String> {
     let spec = TaskSpec { restart: None, placement: Placement::default(), ..spec.clone() };
     downgrade(&mut create(Task { spec, ..Task::default() })).err().map(|unsupported| unsupported.field)
 }
@@ -125,9 +124,10 @@ fn find_new_field(messages: &[Message], index: usize, mut bytes: &[u8]) -> Optio
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, ObjectRef};
+    use skep_cluster_model::{Cluster, Node, Service, UpdateStatus};
+
     use super::*;
-    use crate::api::{ObjectKind, ObjectRef};
-    use crate::model::{Cluster, Node, Service, UpdateStatus};
 
     #[test]
     fn objects_have_new_fields_unless_they_are_in_the_form_of_the_previous_release() {

@@ -2,40 +2,40 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
+use skep_cluster_model::{DataLabel, Mount, Node, Service, ServiceSpec, Task, data_guard, is_directory};
+
 use super::View;
-use crate::api::{DataExpectation, DataIdentity, DataProblem, DataRule, VolumeCopy, VolumeData};
-use crate::data_guard;
-use crate::model::{DataLabel, Mount, Node, Service, ServiceSpec, Task, is_directory};
 
 impl View {
-    pub(crate) fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
+    pub fn volume_data(&self, copy: &VolumeCopy) -> Option<&VolumeData> {
         self.record(&copy.id)
     }
 
     /// The identity of the data that a copy should contain, even if that data is currently lost.
-    pub(crate) fn data_identity(&self, copy: &VolumeCopy) -> Option<&DataIdentity> {
+    pub fn data_identity(&self, copy: &VolumeCopy) -> Option<&DataIdentity> {
         self.volume_data(copy)?.identity.as_ref()
     }
 
     /// Whether this node's copy of a volume is obsolete, because a restore, a move or the operator has chosen another node's.
-    pub(crate) fn is_superseded(&self, copy: &VolumeCopy) -> bool {
+    pub fn is_superseded(&self, copy: &VolumeCopy) -> bool {
         self.volume_data(copy).is_some_and(|data_record| data_record.is_superseded && !data_record.is_loss_accepted)
     }
 
     /// Returns the problem, such as missing or outdated data, found when this copy of a volume was last inspected. Returns
     /// `DataProblem::None` if the user has since run `volume accept-loss`.
-    pub(crate) fn probed_problem(&self, copy: &VolumeCopy) -> DataProblem {
+    pub fn probed_problem(&self, copy: &VolumeCopy) -> DataProblem {
         self.volume_data(copy).filter(|data| !data.is_loss_accepted).map_or(DataProblem::None, VolumeData::problem)
     }
 
     /// Whether this copy of a volume was found missing while a service replica was using it. The store retains its entry even after the
     /// service is removed, because the service may be recreated under any name.
-    pub(crate) fn is_known_loss(&self, copy: &VolumeCopy) -> bool {
+    pub fn is_known_loss(&self, copy: &VolumeCopy) -> bool {
         self.probed_problem(copy) == DataProblem::Missing && copy.parsed_slots().any(|(_, slot)| slot != 0)
     }
 
     /// Why a node's copy of a volume does not hold the current data, and how to fix that.
-    pub(crate) fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
+    pub fn data_problem(&self, copy: &VolumeCopy) -> Option<String> {
         let VolumeCopy { name, hostname, .. } = copy;
         let accept_hint = || data_guard::accept_command(name, hostname);
         match self.probed_problem(copy) {
@@ -56,7 +56,7 @@ impl View {
 
     /// Whether a service needs exactly this copy's data. If so, no task of any service may start on a substitute volume, which starting the
     /// task would create.
-    pub(crate) fn is_guarded(&self, copy: &VolumeCopy) -> bool {
+    pub fn is_guarded(&self, copy: &VolumeCopy) -> bool {
         let node = self.node(&copy.node_id);
         self.slots_keeping(copy).any(|(service, slot)| {
             let mut specs = std::iter::once(&service.spec).chain(&service.previous_spec);
@@ -66,7 +66,7 @@ impl View {
         })
     }
 
-    pub(crate) fn data_expectation(&self, copy: &VolumeCopy, requires_existing_data: bool) -> DataExpectation {
+    pub fn data_expectation(&self, copy: &VolumeCopy, requires_existing_data: bool) -> DataExpectation {
         let data_record = self.volume_data(copy).cloned().unwrap_or_default();
         let mismatch_rule = match () {
             () if data_record.is_loss_accepted => DataRule::Replace,
@@ -86,7 +86,7 @@ impl View {
     }
 
     /// The names of a task's volumes and directories that are not disposable.
-    pub(crate) fn needed_names(&self, task: &Task, node: Option<&Node>) -> Vec<String> {
+    pub fn needed_names(&self, task: &Task, node: Option<&Node>) -> Vec<String> {
         let (Some(service), mut names) = (self.services().get(&task.service_id), task.volume_names(node)) else {
             return Vec::new();
         };
@@ -99,11 +99,7 @@ impl View {
     }
 
     /// Finds a writable mount of a task of `earlier` to whose files `later` would write too, although neither means to share them.
-    pub(crate) fn find_contested_mount<'a>(
-        &'a self,
-        earlier: &'a Service,
-        later: &Service,
-    ) -> Option<(&'a Task, &'a Mount)> {
+    pub fn find_contested_mount<'a>(&'a self, earlier: &'a Service, later: &Service) -> Option<(&'a Task, &'a Mount)> {
         earlier.written_mounts(&earlier.spec.task).find(|mount| later.find_rival_mount(mount).is_some())?;
         let is_allowed = later.spec.task.constraint_filter();
         self.tasks_of_service(&earlier.id).filter(|task| task.has_started()).find_map(|task| {
@@ -119,7 +115,7 @@ impl View {
     }
 
     /// Why a service must not return to `older_spec`: that lacks a volume or a directory to which the service writes now.
-    pub(crate) fn rollback_refusal(&self, service: &Service, older_spec: &ServiceSpec) -> Option<String> {
+    pub fn rollback_refusal(&self, service: &Service, older_spec: &ServiceSpec) -> Option<String> {
         let is_storage = |mount: &Mount| {
             let mut reports = self.tasks_of_service(&service.id).filter_map(|task| task.mounted_data());
             !is_directory(&mount.source)
@@ -138,7 +134,7 @@ impl View {
     }
 
     /// Whether another image than that of `older_spec` has become ready on a `VOLUME` that `older_spec` would mount too.
-    pub(crate) fn may_have_upgraded_data(&self, service: &Service, older_spec: &ServiceSpec) -> bool {
+    pub fn may_have_upgraded_data(&self, service: &Service, older_spec: &ServiceSpec) -> bool {
         let (image, older) = (&service.spec.task.container.image, &older_spec.task.container);
         let was_ready = |task: &Task| {
             task.status.running_at_ns != 0
@@ -157,7 +153,7 @@ impl View {
 
     /// Returns, by volume name, the data identity that each of the task's volumes should have on `node`, and the rule for handling a
     /// mismatch.
-    pub(crate) fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
+    pub fn task_expectations(&self, task: &Task, node: &Node) -> BTreeMap<String, DataExpectation> {
         let needed_names = self.needed_names(task, Some(node));
         let expectation_for = |name: String| {
             let copy = self.volume_copy(&name, &node.id)?;
@@ -169,7 +165,7 @@ impl View {
 
     /// Returns an error message if `task` must not start on `node` because one of its volumes there is, for example, missing or outdated.
     /// Based on the last volume inspection reported to the leader.
-    pub(crate) fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
+    pub fn blocking_problem(&self, task: &Task, node: &Node) -> Option<String> {
         self.task_expectations(task, node).iter().find_map(|(name, expectation)| {
             let copy = self.volume_copy(name, &node.id)?;
             self.data_problem(copy).filter(|_| data_guard::blocks(expectation.rule(), self.probed_problem(copy)))
@@ -177,14 +173,14 @@ impl View {
     }
 
     /// For the volumes that a task would need on `node`, returns the copies that its slot last used, on any node.
-    pub(crate) fn copies_of_slot(&self, task: &Task, node: Option<&Node>) -> Vec<&VolumeCopy> {
+    pub fn copies_of_slot(&self, task: &Task, node: Option<&Node>) -> Vec<&VolumeCopy> {
         let (names, slot) = (self.needed_names(task, node), task.slot_name());
         names.iter().flat_map(|name| self.copies_of_volume(name)).filter(|copy| copy.slots.contains(&slot)).collect()
     }
 
     /// The node that has a task's volumes, if its slot has since moved to another node with other volumes. This can happen when a service
     /// is rolled back.
-    pub(crate) fn node_with_earlier_volumes(&self, service: &Service, task: &Task) -> Option<&str> {
+    pub fn node_with_earlier_volumes(&self, service: &Service, task: &Task) -> Option<&str> {
         let pinned_node = self.node(service.node_holding_slot_volumes(task.slot)?)?;
         let is_on_pinned_node = |copy: &VolumeCopy| pinned_node.id == copy.node_id.as_str();
         let copies = self.copies_of_slot(task, Some(pinned_node));

@@ -2,55 +2,56 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::{BackupTarget, VolumeCopy, VolumeOperation};
+use skep_cluster_model::{Node, Service, Task, is_directory};
+
 use super::{Table, View};
-use crate::api::{BackupTarget, VolumeCopy, VolumeOperation};
-use crate::model::{Node, Service, Task, is_directory};
 
 /// A service and one of its slots.
-pub(crate) type ServiceSlot<'a> = (&'a Service, u64);
+pub type ServiceSlot<'a> = (&'a Service, u64);
 
 impl View {
-    pub(crate) fn volume_copies(&self) -> &Table<String, VolumeCopy> {
+    pub fn volume_copies(&self) -> &Table<String, VolumeCopy> {
         &self.volume_copies
     }
 
-    pub(crate) fn volume_operations(&self) -> &Table<String, VolumeOperation> {
+    pub fn volume_operations(&self) -> &Table<String, VolumeOperation> {
         &self.volume_operations
     }
 
-    pub(crate) fn operations(&self) -> impl Iterator<Item = &VolumeOperation> {
+    pub fn operations(&self) -> impl Iterator<Item = &VolumeOperation> {
         self.volume_operations.values().map(AsRef::as_ref)
     }
 
-    pub(crate) fn node(&self, id: &str) -> Option<&Node> {
+    pub fn node(&self, id: &str) -> Option<&Node> {
         self.nodes().get(id).map(AsRef::as_ref)
     }
 
     /// A node's host name, or its ID if it was removed.
-    pub(crate) fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
+    pub fn node_name<'a>(&'a self, id: &'a str) -> &'a str {
         self.node(id).map_or(id, Node::hostname)
     }
 
     /// What to pass to `node rm`: the host name, or the ID if several nodes have that name.
-    pub(crate) fn node_reference<'a>(&'a self, id: &'a str) -> &'a str {
+    pub fn node_reference<'a>(&'a self, id: &'a str) -> &'a str {
         let name = self.node_name(id);
         if self.nodes().values().any(|other| other.id != id && other.hostname() == name) { id } else { name }
     }
 
-    pub(crate) fn has_no_default_volume_affinity(&self) -> bool {
+    pub fn has_no_default_volume_affinity(&self) -> bool {
         self.cluster().is_some_and(|cluster| cluster.spec.no_default_volume_affinity)
     }
 
-    pub(crate) fn backup_targets(&self) -> &[BackupTarget] {
+    pub fn backup_targets(&self) -> &[BackupTarget] {
         self.cluster().map_or(&[], |cluster| &cluster.backup_targets)
     }
 
-    pub(crate) fn volume_copy(&self, name: &str, node: &str) -> Option<&VolumeCopy> {
+    pub fn volume_copy(&self, name: &str, node: &str) -> Option<&VolumeCopy> {
         self.volume_copies.get(&VolumeCopy::id_of(name, node)).map(AsRef::as_ref)
     }
 
     /// The copies of a volume on all nodes.
-    pub(crate) fn copies_of_volume<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VolumeCopy> + use<'a> {
+    pub fn copies_of_volume<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a VolumeCopy> + use<'a> {
         // Volume copy IDs are `NAME@NODE`, and `A` follows `@` in ASCII, so this range covers all copies of the volume.
         let copies = self.volume_copies.range(format!("{name}@")..format!("{name}A")).map(|(_, copy)| copy.as_ref());
         // A directory's name may have an `@` itself.
@@ -59,19 +60,19 @@ impl View {
     }
 
     /// The tasks on a node, ended ones too, that mount any of these volumes.
-    pub(crate) fn tasks_using_volumes(&self, names: &[String], node: &str) -> Vec<&Task> {
+    pub fn tasks_using_volumes(&self, names: &[String], node: &str) -> Vec<&Task> {
         let mounts_any = |task: &&Task| task.volume_names(self.node(node)).iter().any(|name| names.contains(name));
         self.tasks_of_node(node).map(AsRef::as_ref).filter(mounts_any).collect()
     }
 
     /// The service of this name, unless it is being removed.
-    pub(crate) fn existing_service(&self, name: &str) -> Option<&Service> {
+    pub fn existing_service(&self, name: &str) -> Option<&Service> {
         self.services_named(name).find(|service| !service.pending_delete).map(AsRef::as_ref)
     }
 
     /// Returns the service replicas listed in `copy.slots` as `(service, slot number)` pairs. Omits those whose service was removed or no
     /// longer mounts the volume.
-    pub(crate) fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
+    pub fn recorded_users<'a>(&'a self, copy: &VolumeCopy) -> Vec<ServiceSlot<'a>> {
         let node = self.node(&copy.node_id);
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
         slots.filter(|(service, slot)| service.mounts_volume(&service.spec.task, *slot, &copy.name, node)).collect()
@@ -79,7 +80,7 @@ impl View {
 
     /// Returns the service replicas that still need this copy of a volume: those from [`Self::recorded_users`], plus those that would mount
     /// it again after a service rollback.
-    pub(crate) fn slots_keeping<'a>(&'a self, copy: &'a VolumeCopy) -> impl Iterator<Item = ServiceSlot<'a>> {
+    pub fn slots_keeping<'a>(&'a self, copy: &'a VolumeCopy) -> impl Iterator<Item = ServiceSlot<'a>> {
         let slots = copy.parsed_slots().filter_map(|(name, slot)| Some((self.existing_service(name)?, slot)));
         slots.filter(|(service, slot)| {
             let mut specs = std::iter::once(&service.spec).chain(&service.previous_spec);
@@ -89,7 +90,7 @@ impl View {
 
     /// Returns the service replicas that store data in the volumes `names` on `node`, as `(service, slot number)` pairs. Includes replicas
     /// whose tasks use a volume but are not yet listed in its `VolumeCopy`. Jobs are excluded.
-    pub(crate) fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
+    pub fn volume_users(&self, names: &[String], node: &str) -> Vec<ServiceSlot<'_>> {
         let copies = names.iter().filter_map(|name| self.volume_copy(name, node));
         let mut user_slots: Vec<ServiceSlot<'_>> = copies.flat_map(|copy| self.recorded_users(copy)).collect();
         for task in self.tasks_using_volumes(names, node).into_iter().filter(|task| task.is_desired_to_run()) {
@@ -123,7 +124,7 @@ impl View {
     }
 
     /// Returns the named volumes plus, transitively, the other volumes that their task slots mount on the node, in sorted order.
-    pub(crate) fn connected_volumes(&self, names: &[String], node: &str) -> Vec<String> {
+    pub fn connected_volumes(&self, names: &[String], node: &str) -> Vec<String> {
         let mut names = names.to_vec();
         loop {
             let user_slots = self.volume_users(&names, node);

@@ -1,11 +1,11 @@
 //! The authorization table: which role may call which gRPC method, and which manager handles it. Methods that are not
 //! listed are denied.
 
-use crate::api::NodeRole;
+use skep_cluster_api::NodeRole;
 
 /// The callers that are authorized for a gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
     /// Any caller, including a node without a certificate.
     Anyone,
     /// Every node of the swarm.
@@ -16,7 +16,7 @@ pub(crate) enum Access {
 
 /// Which manager handles a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HandledBy {
+pub enum HandledBy {
     /// The manager that received the request.
     Here,
     /// The Raft leader handles the gRPC method. Any other manager forwards the request to the leader.
@@ -25,7 +25,7 @@ pub(crate) enum HandledBy {
 
 /// Whether a client's gRPC request may be sent to another manager if the manager on the client's node cannot serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Failover {
+pub enum Failover {
     /// No other manager serves the request. The user gets the error of the local manager.
     Nobody,
     /// Any manager may serve the request, because the method is read-only.
@@ -34,7 +34,7 @@ pub(crate) enum Failover {
 
 /// The access, handler and failover rules for the method at `path` (`/skep.v1.Service/Method`); `None` for an unknown
 /// method.
-pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, Failover)> {
+pub fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, Failover)> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
         ("Ca", "GetRootCa") => (Access::Anyone, HandledBy::Here, Failover::Nobody),
@@ -105,12 +105,12 @@ pub(crate) fn access_rule_for_method(path: &str) -> Option<(Access, HandledBy, F
 }
 
 /// Whether the method at `path` may fail over to another manager.
-pub(crate) fn allows_failover(path: &str) -> bool {
+pub fn allows_failover(path: &str) -> bool {
     matches!(access_rule_for_method(path), Some((_, _, Failover::AnyManager)))
 }
 
 /// Whether a node with `role` (`None`: no certificate) is authorized.
-pub(crate) fn role_has_access(access: Access, role: Option<NodeRole>) -> bool {
+pub fn role_has_access(access: Access, role: Option<NodeRole>) -> bool {
     match access {
         Access::Anyone => true,
         Access::Node => role.is_some(),
@@ -124,8 +124,8 @@ mod tests {
 
     #[test]
     fn every_grpc_method_has_an_access_rule_except_those_of_the_local_service() {
-        let files = std::fs::read_dir("proto").unwrap().map(|entry| entry.unwrap().path());
-        let descriptors = protox::compile(files, ["proto"]).unwrap();
+        let files = std::fs::read_dir("../proto").unwrap().map(|entry| entry.unwrap().path());
+        let descriptors = protox::compile(files, ["../proto"]).unwrap();
         let mut methods = 0;
         for service in descriptors.file.iter().flat_map(|file| &file.service) {
             assert_eq!(access_rule_for_method(&format!("/skep.v1.{}/Unlisted", service.name())), None);

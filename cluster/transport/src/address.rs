@@ -11,13 +11,13 @@ const HOSTS: &str = "/etc/hosts";
 ///
 /// # Errors
 /// If `text` is neither an IP address nor a name in the hosts file.
-pub(crate) fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireError> {
+pub fn parse(text: &str, default_port: u16) -> Result<SocketAddr, WireError> {
     let hosts_file = std::fs::read_to_string(HOSTS).unwrap_or_default();
     parse_with_hosts_file(text, default_port, &hosts_file)
 }
 
 /// Joins a host and a port, with brackets around IPv6.
-pub(crate) fn join_host_port(host: IpAddr, port: u16) -> String {
+pub fn join_host_port(host: IpAddr, port: u16) -> String {
     SocketAddr::new(host, port).to_string()
 }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A pool of permits that evicts an existing holder when it is full. Clones share the pool.
 #[derive(Debug, Clone)]
-pub(crate) struct EvictingLimiter {
+pub struct EvictingLimiter {
     state: Arc<Mutex<LimiterState>>,
     max: usize,
 }
@@ -31,7 +31,7 @@ struct PermitHolder {
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(crate) struct EvictablePermit {
+pub struct EvictablePermit {
     number: u64,
     state: Arc<Mutex<LimiterState>>,
     out: CancellationToken,
@@ -39,12 +39,12 @@ pub(crate) struct EvictablePermit {
 
 impl EvictingLimiter {
     /// Creates a pool of `max_permits` permits.
-    pub(crate) fn new(max_permits: usize) -> Self {
+    pub fn new(max_permits: usize) -> Self {
         Self { state: Arc::default(), max: max_permits }
     }
 
     /// Takes a permit, evicting another holder if none is free.
-    pub(crate) fn acquire(&self, client_ip: IpAddr) -> EvictablePermit {
+    pub fn acquire(&self, client_ip: IpAddr) -> EvictablePermit {
         let mut state = lock_state(&self.state);
         if state.holders.len() >= self.max
             && let Some(holder_id) = state.eviction_candidate()
@@ -64,7 +64,7 @@ impl EvictingLimiter {
 
 impl EvictablePermit {
     /// Completes when this permit has been evicted.
-    pub(crate) fn wait_until_evicted(&self) -> WaitForCancellationFutureOwned {
+    pub fn wait_until_evicted(&self) -> WaitForCancellationFutureOwned {
         self.out.clone().cancelled_owned()
     }
 }

@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// The host that `uri` names, without the brackets of an IPv6 address.
-pub(crate) fn host_of(uri: &Uri) -> &str {
+pub fn host_of(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn host_of(uri: &Uri) -> &str {
 ///
 /// # Errors
 /// If the connection fails, the server's identity does not match `uri`, or the response is invalid.
-pub(crate) async fn post_json(
+pub async fn post_json(
     addr: SocketAddr,
     uri: &Uri,
     tls: Arc<ClientConfig>,

@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 
 use rustls_pki_types::CertificateDer;
+use skep_cluster_model::{NodeId, NodeRole};
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use crate::model::{NodeId, NodeRole};
 
 /// Organisational unit in a manager's certificate.
 pub(super) const MANAGER_UNIT: &str = "swarm-manager";
@@ -27,7 +26,7 @@ pub struct Caller {
 
 impl Caller {
     /// Whether the caller is a manager.
-    pub(crate) fn is_manager(&self) -> bool {
+    pub fn is_manager(&self) -> bool {
         self.role == NodeRole::Manager
     }
 }
@@ -47,7 +46,7 @@ pub enum IdentityError {
 ///
 /// # Errors
 /// If the certificate does not name a node.
-pub(crate) fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Result<Caller, IdentityError> {
+pub fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Result<Caller, IdentityError> {
     let (_, certificate) =
         X509Certificate::from_der(certificate).map_err(|error| IdentityError::Malformed(error.to_string()))?;
     let subject = certificate.subject();
@@ -65,7 +64,7 @@ pub(crate) fn parse_certificate_identity(certificate: &CertificateDer<'_>) -> Re
 }
 
 /// The organisational unit of a role.
-pub(crate) fn organizational_unit(role: NodeRole) -> &'static str {
+pub fn organizational_unit(role: NodeRole) -> &'static str {
     match role {
         NodeRole::Manager => MANAGER_UNIT,
         NodeRole::Worker => WORKER_UNIT,

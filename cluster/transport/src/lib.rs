@@ -3,39 +3,45 @@
 //! **Every request has a [`Caller`] taken from its certificate and is authorised by one table (`access`) before
 //! any service sees it.** Only the calls which a node makes to get its first certificate need none.
 
-pub(crate) mod access;
+#![allow(missing_docs, reason = "only the other crates of the swarm use this one")]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_methods))]
+
+pub mod access;
 mod address;
+pub mod client;
 mod handshake_limit;
-pub(crate) mod https;
+pub mod https;
 mod identity;
 mod log_throttle;
 mod managers;
 mod peers;
+pub mod pki;
 mod refusal;
 mod server;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 mod tls;
-
-pub(crate) use self::handshake_limit::EvictingLimiter;
-pub(crate) use self::log_throttle::LogThrottle;
-pub use address::address_towards;
-pub(crate) use address::{join_host_port, parse as parse_address};
-pub use identity::Caller;
-pub(crate) use identity::{IdentityError, organizational_unit, parse_certificate_identity};
-pub(crate) use managers::Managers;
-pub(crate) use peers::{ConnectionKind, channel_to_node, manager_responds};
-pub(crate) use peers::{Peers, channel_with_tls_config};
-pub use refusal::REFUSED_PREFIX;
-pub(crate) use refusal::refusal_reason;
-pub(crate) use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
-pub(crate) use tls::pinned_client;
-pub use tls::{Credentials, Tls};
-pub(crate) use tls::{bootstrap_client_config, external_client_config, is_signed_by, verify_pem_chain};
 
 use std::net::SocketAddr;
 
 use skep_common::ErrorKind;
 use socket2::SockRef;
 use tokio::net::TcpStream;
+
+pub use self::handshake_limit::EvictingLimiter;
+pub use self::log_throttle::LogThrottle;
+pub use address::{address_towards, join_host_port, parse as parse_address};
+pub use identity::{Caller, IdentityError, organizational_unit, parse_certificate_identity};
+pub use managers::Managers;
+pub use peers::{ConnectionKind, Peers, channel_to_node, channel_with_tls_config, manager_responds};
+pub use refusal::{REFUSED_PREFIX, refusal_reason};
+pub use server::{ConnectionLiveness, Peer, bind_node_listener, serve_grpc_over_tls};
+pub use tls::{
+    Credentials, Tls, bootstrap_client_config, external_client_config, is_signed_by, pinned_client, verify_pem_chain,
+};
+
+/// The default port on which a manager listens.
+pub const DEFAULT_PORT: u16 = 2377;
 
 /// The HTTP/2 flow control window of one call. A slow reader fills this, not the connection's window.
 const CALL_WINDOW: u32 = 256 << 10;
@@ -53,7 +59,7 @@ fn set_low_latency(stream: &TcpStream) {
 }
 
 /// Describes a failed call in one line: the peer's error, or why the peer was unreachable.
-pub(crate) fn describe_status(status: &tonic::Status) -> String {
+pub fn describe_status(status: &tonic::Status) -> String {
     let mut reason = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {

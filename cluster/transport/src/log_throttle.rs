@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::env::Clock;
+use skep_cluster_model::env::Clock;
 
 /// Minimum interval between two identical messages.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -15,7 +15,7 @@ const KINDS_MAX: usize = 256;
 
 /// Throttles log messages about recent rejections. Clones share it.
 #[derive(Debug, Clone)]
-pub(crate) struct LogThrottle {
+pub struct LogThrottle {
     entries: Arc<Mutex<HashMap<ThrottleKey, LastLogged>>>,
     clock: Arc<dyn Clock>,
 }
@@ -32,12 +32,12 @@ struct LastLogged {
 
 impl LogThrottle {
     /// Creates an empty throttle.
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { entries: Arc::default(), clock }
     }
 
     /// If a rejection should be logged now, returns how many like it were suppressed since the last one.
-    pub(crate) fn should_log(&self, source: Option<SocketAddr>, reason: &str) -> Option<u64> {
+    pub fn should_log(&self, source: Option<SocketAddr>, reason: &str) -> Option<u64> {
         let now = self.clock.instant();
         let mut log_records = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let mut ip_and_reason = (source.map(|source| source.ip()), reason.to_owned());
@@ -63,8 +63,9 @@ impl LogThrottle {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::env::ManualClock;
+
     use super::*;
-    use crate::env::ManualClock;
 
     #[test]
     fn log_throttle_emits_repeated_message_once_per_minute() {

@@ -8,22 +8,21 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::select_ok;
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::{GetRootCaRequest, ManagerPeer, UpdateTaskStatusRequest};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::timing::Timing;
 use tonic::transport::Channel;
 
 use super::{ConnectionKind, Peers, WireError};
-use crate::api::UpdateTaskStatusRequest;
-use crate::api::ca_client::CaClient;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{GetRootCaRequest, ManagerPeer};
-use crate::env::Clock;
-use crate::timing::Timing;
 
 /// How long to wait for a manager before also trying the next one, in milliseconds before the time scale is applied.
 const HEAD_START_MS: u64 = 200;
 
 /// The managers known to this node, and which of them is used now.
 #[derive(Debug)]
-pub(crate) struct Managers {
+pub struct Managers {
     peers: Arc<Peers>,
     timing: Timing,
     clock: Arc<dyn Clock>,
@@ -32,7 +31,7 @@ pub(crate) struct Managers {
 
 impl Managers {
     /// Starts with the managers that `node` knew when it last ran, or with those given to `join`.
-    pub(crate) fn new(
+    pub fn new(
         peers: Arc<Peers>,
         node: &str,
         managers: Vec<ManagerPeer>,
@@ -44,14 +43,14 @@ impl Managers {
 
     /// Sets the addresses through which a worker joined, used when no manager answers at its own address. A load
     /// balancer or forwarded port may be the only route.
-    pub(crate) fn with_fallback_addrs(self, fallback_addrs: Vec<String>) -> Self {
+    pub fn with_fallback_addrs(self, fallback_addrs: Vec<String>) -> Self {
         self.lock_list().set_fallback_addrs(fallback_addrs);
         self
     }
 
     /// Returns the join addresses passed to [`Self::with_fallback_addrs`], except those that are now known to be a manager's direct
     /// address. The list is empty if this node is itself a manager.
-    pub(crate) fn fallback_addrs(&self) -> Vec<String> {
+    pub fn fallback_addrs(&self) -> Vec<String> {
         self.lock_list().detours.clone()
     }
 
@@ -63,18 +62,18 @@ impl Managers {
     ///
     /// # Errors
     /// If no manager is known or its address is invalid.
-    pub(crate) async fn current_manager_channel(&self, connection_kind: ConnectionKind) -> Result<Channel, WireError> {
+    pub async fn current_manager_channel(&self, connection_kind: ConnectionKind) -> Result<Channel, WireError> {
         let addr = self.lock_list().current_addr().ok_or(WireError::NoManagers)?;
         self.peers.channel_of_kind(&addr, connection_kind)
     }
 
     /// The address of the manager in use.
-    pub(crate) fn current_addr(&self) -> Option<String> {
+    pub fn current_addr(&self) -> Option<String> {
         self.lock_list().current_addr()
     }
 
     /// Switches to another manager after the current one failed to respond or to reach the leader.
-    pub(crate) fn fail_over(&self) {
+    pub fn fail_over(&self) {
         if let Some(addr) = self.lock_list().advance_to_next_manager() {
             self.peers.drop_connections_to(&addr);
         }
@@ -82,7 +81,7 @@ impl Managers {
 
     /// Selects the next manager that responds, starting with the current one. Attempts are staggered, so dead managers
     /// cause little delay.
-    pub(crate) async fn select_responsive_manager(&self) {
+    pub async fn select_responsive_manager(&self) {
         let addrs = self.lock_list().addrs_to_try();
         let probes = addrs.into_iter().zip(0..).map(|(addr, index)| {
             Box::pin(async move {
@@ -103,7 +102,7 @@ impl Managers {
 
     /// Switches back to the first manager in this node's preference order, if it is not in use and can forward a test request for the agent
     /// session `session` to the leader. Returns true if the switch was made.
-    pub(crate) async fn try_use_preferred_manager(&self, session: &str) -> bool {
+    pub async fn try_use_preferred_manager(&self, session: &str) -> bool {
         let Some(preferred_addr) = self.lock_list().unused_preferred_addr() else { return false };
         let Ok(channel) = self.peers.channel(&preferred_addr) else { return false };
         let empty_request = UpdateTaskStatusRequest { session_id: session.to_owned(), updates: Vec::new() };
@@ -121,14 +120,14 @@ impl Managers {
     }
 
     /// Replaces the list of managers. The current manager stays selected if it is in the new list.
-    pub(crate) fn set_managers(&self, managers: Vec<ManagerPeer>) {
+    pub fn set_managers(&self, managers: Vec<ManagerPeer>) {
         if !managers.is_empty() {
             self.lock_list().set_managers(managers);
         }
     }
 
     /// The known managers.
-    pub(crate) fn known_managers(&self) -> Vec<ManagerPeer> {
+    pub fn known_managers(&self) -> Vec<ManagerPeer> {
         self.lock_list().managers.clone()
     }
 }
@@ -216,15 +215,14 @@ impl ManagerList {
 mod tests {
     use std::collections::BTreeMap;
 
+    use skep_cluster_api::ca_server::CaServer;
+    use skep_cluster_model::env::AgentEnv;
     use tokio::net::TcpListener;
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::transport::{Endpoint, Server};
 
     use super::*;
-    use crate::api::ca_server::CaServer;
-    use crate::ca::CaService;
-    use crate::env::AgentEnv;
-    use crate::store::MemoryStore;
+    use crate::testing::RespondingCa;
 
     fn managers(addrs: &[&str]) -> Vec<ManagerPeer> {
         addrs.iter().map(|addr| ManagerPeer { addr: (*addr).into(), ..ManagerPeer::default() }).collect()
@@ -282,8 +280,7 @@ mod tests {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let responsive = listener.local_addr().unwrap().to_string();
-        let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
-        let serving = Server::builder().add_service(CaServer::new(ca));
+        let serving = Server::builder().add_service(CaServer::new(RespondingCa));
         let serving = tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
         let peers = Peers::with_connector(|addr| {
             let endpoint = Endpoint::from_shared(format!("http://{addr}"));

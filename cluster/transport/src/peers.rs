@@ -9,6 +9,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use skep_cluster_api::GetRootCaRequest;
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_model::NodeId;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::timing::Timing;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -19,11 +24,6 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use super::refusal::explain_handshake_error;
 use super::tls::MANAGER_NAME;
 use super::{CALL_WINDOW, CONNECTION_WINDOW, Tls, WireError};
-use crate::api::GetRootCaRequest;
-use crate::api::ca_client::CaClient;
-use crate::env::Clock;
-use crate::model::NodeId;
-use crate::timing::Timing;
 
 /// Frame and read size for node connections, which carry bulk data. Each frame and each read costs a system call; by
 /// default HTTP/2 makes one per 16 KiB and TLS one per 4 KiB.
@@ -33,7 +33,7 @@ const BULK_WINDOW: u32 = 4 * BULK_BYTES;
 
 /// The purpose of a pooled connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum ConnectionKind {
+pub enum ConnectionKind {
     /// The connection for ordinary gRPC requests that are expected to complete quickly.
     Calls,
     /// A connection for streams that are paced by their reader. They can fill the HTTP/2 flow control window, and would delay heartbeats on
@@ -53,7 +53,7 @@ type ConnectFn = dyn Fn(&str) -> Result<Channel, WireError> + Send + Sync;
 type AddressOverride = (SocketAddr, SocketAddr);
 
 /// One multiplexed connection for each address and purpose.
-pub(crate) struct Peers {
+pub struct Peers {
     connect: Box<ConnectFn>,
     channels: Mutex<HashMap<(String, ConnectionKind), Channel>>,
     shortcut: watch::Sender<Option<AddressOverride>>,
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Peers {
 
 impl Peers {
     /// Creates a pool whose connections present the certificate in `tls`.
-    pub(crate) fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(tls: Arc<Tls>, timing: Timing, clock: Arc<dyn Clock>) -> Self {
         let (address_override, override_receiver) = watch::channel(None::<AddressOverride>);
         let peers = Self::with_connector(move |addr| {
             let (tls, override_receiver) = (tls.clone(), override_receiver.clone());
@@ -83,7 +83,7 @@ impl Peers {
     }
 
     /// Creates a pool with a custom connector.
-    pub(crate) fn with_connector(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
+    pub fn with_connector(connect: impl Fn(&str) -> Result<Channel, WireError> + Send + Sync + 'static) -> Self {
         Self {
             connect: Box::new(connect),
             channels: Mutex::default(),
@@ -93,7 +93,7 @@ impl Peers {
     }
 
     /// Redirects new connections from the first address to the second.
-    pub(crate) fn set_address_override(&self, address_override: Option<AddressOverride>) {
+    pub fn set_address_override(&self, address_override: Option<AddressOverride>) {
         self.shortcut.send_replace(address_override);
     }
 
@@ -101,7 +101,7 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is invalid.
-    pub(crate) fn channel(&self, addr: &str) -> Result<Channel, WireError> {
+    pub fn channel(&self, addr: &str) -> Result<Channel, WireError> {
         self.channel_of_kind(addr, ConnectionKind::Calls)
     }
 
@@ -110,7 +110,7 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is invalid.
-    pub(crate) fn channel_of_kind(&self, addr: &str, kind: ConnectionKind) -> Result<Channel, WireError> {
+    pub fn channel_of_kind(&self, addr: &str, kind: ConnectionKind) -> Result<Channel, WireError> {
         if kind == ConnectionKind::Alone {
             return (self.connect)(addr);
         }
@@ -125,7 +125,7 @@ impl Peers {
     }
 
     /// Whether a host accepts or refuses a TCP connection to `addr`. Its kernel answers even while its agent is dead.
-    pub(crate) async fn is_host_up(&self, addr: SocketAddr) -> bool {
+    pub async fn is_host_up(&self, addr: SocketAddr) -> bool {
         let is_answer = |error: io::Error| {
             matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset)
         };
@@ -133,7 +133,7 @@ impl Peers {
     }
 
     /// Drops the connections to `addr`; the next requests reconnect.
-    pub(crate) fn drop_connections_to(&self, addr: &str) {
+    pub fn drop_connections_to(&self, addr: &str) {
         self.channels
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -141,13 +141,13 @@ impl Peers {
     }
 
     /// Drops all connections, so that new ones present the new certificate.
-    pub(crate) fn drop_all_connections(&self) {
+    pub fn drop_all_connections(&self) {
         self.channels.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
 
 /// Whether a manager responds on this connection. The probe needs neither its disk nor a leader.
-pub(crate) async fn manager_responds(channel: Channel) -> bool {
+pub async fn manager_responds(channel: Channel) -> bool {
     CaClient::new(channel).get_root_ca(GetRootCaRequest {}).await.is_ok()
 }
 
@@ -155,7 +155,7 @@ pub(crate) async fn manager_responds(channel: Channel) -> bool {
 ///
 /// # Errors
 /// If the address is invalid.
-pub(crate) fn channel_with_tls_config(
+pub fn channel_with_tls_config(
     addr: &str,
     timing: Timing,
     clock: &Arc<dyn Clock>,
@@ -190,12 +190,7 @@ fn lazy_channel(
 ///
 /// # Errors
 /// If the connection fails or the peer is a different node.
-pub(crate) async fn channel_to_node(
-    target: SocketAddr,
-    node: &NodeId,
-    tls: &Tls,
-    timing: Timing,
-) -> io::Result<Channel> {
+pub async fn channel_to_node(target: SocketAddr, node: &NodeId, tls: &Tls, timing: Timing) -> io::Result<Channel> {
     let (config, node) = (tls.current_credentials().client.clone(), node.clone());
     let connector = tower::service_fn(move |_: Uri| {
         let (config, node) = (config.clone(), node.clone());

@@ -7,7 +7,7 @@ use std::io;
 use rustls::{AlertDescription, CertificateError};
 use tonic::{Code, Status};
 
-/// The error text in [`crate::api::ManagerPosition::silence`] starts with this prefix if the queried manager is running but either side
+/// The error text in [`skep_cluster_api::ManagerPosition::silence`] starts with this prefix if the queried manager is running but either side
 /// rejected the connection, for example because of an untrusted certificate.
 pub const REFUSED_PREFIX: &str = "refused: ";
 
@@ -46,7 +46,7 @@ pub(super) fn explain_handshake_error(error: io::Error) -> io::Error {
 }
 
 /// Why a running peer has refused a call, or was refused. `None` for all other failures.
-pub(crate) fn refusal_reason(status: &Status) -> Option<String> {
+pub fn refusal_reason(status: &Status) -> Option<String> {
     if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) {
         return Some(status.message().to_owned());
     }

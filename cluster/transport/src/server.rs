@@ -14,6 +14,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use rustls_pki_types::CertificateDer;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::timing::Timing;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -31,8 +33,6 @@ use tower::Service;
 
 use super::handshake_limit::{EvictablePermit, EvictingLimiter};
 use super::{CALL_WINDOW, CONNECTION_WINDOW, Caller, LogThrottle, Tls, parse_certificate_identity};
-use crate::env::Clock;
-use crate::timing::Timing;
 
 /// Maximum number of concurrent handshakes.
 const HANDSHAKES_MAX: usize = 256;
@@ -52,7 +52,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a connection reveals about the liveness of the remote host.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ConnectionLiveness(Arc<LivenessState>);
+pub struct ConnectionLiveness(Arc<LivenessState>);
 
 #[derive(Debug, Default)]
 struct LivenessState {
@@ -75,29 +75,29 @@ impl ConnectionLiveness {
     }
 
     /// Records that data was received.
-    pub(crate) fn record_activity(&self, now: Instant) {
+    pub fn record_activity(&self, now: Instant) {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
     /// Records that the peer has closed the connection.
-    pub(crate) fn mark_closed(&self) {
+    pub fn mark_closed(&self) {
         self.0.hung_up.store(true, Ordering::Relaxed);
     }
 
     /// Whether the peer has closed the connection. Unlike silence, that proves its host was reachable until then.
-    pub(crate) fn is_closed_by_peer(&self) -> bool {
+    pub fn is_closed_by_peer(&self) -> bool {
         self.0.hung_up.load(Ordering::Relaxed)
     }
 
     /// When data was last received, if known.
-    pub(crate) fn last_activity(&self) -> Option<Instant> {
+    pub fn last_activity(&self) -> Option<Instant> {
         *self.0.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The peer of a connection, stored in the extensions of every request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Peer {
+pub struct Peer {
     /// The node that the peer's certificate names, or `None` if the peer presented no certificate.
     pub caller: Option<Caller>,
     /// The remote address.
@@ -171,7 +171,7 @@ impl AsyncWrite for Connection {
 ///
 /// # Errors
 /// If the address cannot be listened on.
-pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListener> {
+pub async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await?;
     // The MSS is announced to connecting clients, so it applies in both directions. Most networks work without it.
     let _ = SockRef::from(&listener).set_tcp_mss(TCP_MSS);
@@ -182,7 +182,7 @@ pub(crate) async fn bind_node_listener(addr: SocketAddr) -> io::Result<TcpListen
 ///
 /// # Errors
 /// If the server itself fails; errors on individual connections do not count.
-pub(crate) async fn serve_grpc_over_tls<S>(
+pub async fn serve_grpc_over_tls<S>(
     listener: TcpListener,
     tls: Arc<Tls>,
     timing: Timing,
@@ -398,18 +398,17 @@ mod tests {
     use std::time::SystemTime;
 
     use http_body_util::{BodyExt, Full};
+    use skep_cluster_api::ca_client::CaClient;
+    use skep_cluster_api::ca_server::CaServer;
+    use skep_cluster_api::{GetRootCaRequest, NodeRole};
+    use skep_cluster_model::env::AgentEnv;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tonic::service::Routes;
 
     use super::*;
-    use crate::api::GetRootCaRequest;
-    use crate::api::NodeRole;
-    use crate::api::ca_client::CaClient;
-    use crate::api::ca_server::CaServer;
-    use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-    use crate::env::AgentEnv;
-    use crate::store::MemoryStore;
-    use crate::transport::{Credentials, Peers, channel_to_node};
+    use crate::pki::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+    use crate::testing::RespondingCa;
+    use crate::{Credentials, Peers, channel_to_node};
 
     const HOUR: Duration = Duration::from_secs(3600);
 
@@ -442,8 +441,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let server = Arc::new(Tls::new(credentials(&root, "c", NODE_VALIDITY, now)));
-        let ca = CaService::new(Arc::new(MemoryStore::new()), AgentEnv::system(), b"root".to_vec());
-        let routes = Routes::new(CaServer::new(ca)).prepare();
+        let routes = Routes::new(CaServer::new(RespondingCa)).prepare();
         let (stop, clock) = (CancellationToken::new(), AgentEnv::system().clock);
         let serving =
             tokio::spawn(serve_grpc_over_tls(listener, server.clone(), timing(), clock, routes, stop.clone()));
@@ -539,7 +537,7 @@ mod tests {
         let socket = SockRef::from(&stream).try_clone().unwrap();
         let config = AcceptorConfig { tls, timing: timing(), clock: AgentEnv::system().clock };
         assert!(tls_handshake(stream, addr, &config).await.is_err());
-        assert_eq!(socket.tcp_notsent_lowat().unwrap(), crate::transport::UNSENT_BYTES_MAX);
+        assert_eq!(socket.tcp_notsent_lowat().unwrap(), crate::UNSENT_BYTES_MAX);
     }
 
     #[tokio::test]

@@ -11,11 +11,11 @@ use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig, WantsVerifier};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use skep_cluster_model::env::Clock;
 use skep_common::tls::AnyServer;
 use tokio::sync::watch;
 
 use super::{Caller, WireError, parse_certificate_identity};
-use crate::env::Clock;
 
 /// Every manager's certificate carries this name, whatever its address.
 pub(super) const MANAGER_NAME: &str = "swarm-manager";
@@ -91,17 +91,17 @@ impl Tls {
     }
 
     /// The current credentials.
-    pub(crate) fn current_credentials(&self) -> Arc<Credentials> {
+    pub fn current_credentials(&self) -> Arc<Credentials> {
         self.current.borrow().clone()
     }
 
     /// Installs a renewed certificate.
-    pub(crate) fn replace_credentials(&self, credentials: Credentials) {
+    pub fn replace_credentials(&self, credentials: Credentials) {
         self.current.send_replace(Arc::new(credentials));
     }
 
     /// Returns a receiver that is notified whenever the credentials are replaced.
-    pub(crate) fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
+    pub fn watch_credentials(&self) -> watch::Receiver<Arc<Credentials>> {
         self.current.subscribe()
     }
 }
@@ -111,7 +111,7 @@ impl Tls {
 ///
 /// # Errors
 /// If the root certificate is invalid.
-pub(crate) fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+pub fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = server_verifier(Arc::new(parse_root_store(root_pem)?))?;
     Ok(finish_client_config(client_builder(clock)?.with_webpki_verifier(verifier).with_no_client_auth()))
 }
@@ -121,7 +121,7 @@ pub(crate) fn pinned_client(root_pem: &[u8], clock: &Arc<dyn Clock>) -> Result<A
 ///
 /// # Errors
 /// If rustls rejects its default settings.
-pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
+pub fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<ClientConfig>, WireError> {
     let verifier = Arc::new(AnyServer::new(crypto_provider()));
     Ok(finish_client_config(
         client_builder(clock)?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth(),
@@ -133,7 +133,7 @@ pub(crate) fn bootstrap_client_config(clock: &Arc<dyn Clock>) -> Result<Arc<Clie
 ///
 /// # Errors
 /// If the root certificate is invalid.
-pub(crate) fn external_client_config(
+pub fn external_client_config(
     node_tls: Option<&Tls>,
     root: &[u8],
     clock: &Arc<dyn Clock>,
@@ -165,7 +165,7 @@ fn finish_client_config(mut client: ClientConfig) -> Arc<ClientConfig> {
 ///
 /// # Errors
 /// If verification fails or an input cannot be parsed.
-pub(crate) fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
+pub fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTime) -> Result<(), WireError> {
     let chain = parse_certificates("the node's certificate", chain_pem)?;
     verify_chain(client_verifier(Arc::new(parse_root_store(root_pem)?))?.as_ref(), &chain, now)
         .map_err(WireError::Untrusted)
@@ -175,7 +175,7 @@ pub(crate) fn verify_pem_chain(root_pem: &[u8], chain_pem: &[u8], now: SystemTim
 ///
 /// # Errors
 /// If a certificate cannot be parsed.
-pub(crate) fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: SystemTime) -> Result<bool, WireError> {
+pub fn is_signed_by(root: &CertificateDer<'_>, chain_pem: &[u8], now: SystemTime) -> Result<bool, WireError> {
     let mut store = RootCertStore::empty();
     store.add(root.clone().into_owned()).map_err(WireError::Credentials)?;
     let chain = parse_certificates("the node's certificate", chain_pem)?;

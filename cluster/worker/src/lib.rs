@@ -18,6 +18,7 @@ mod convert;
 mod executor;
 mod images;
 pub mod installation;
+pub mod mount;
 mod ports;
 pub mod proxy;
 pub mod volume_data;

@@ -1,6 +1,6 @@
 //! Converts port protocols between the swarm's and `net`'s types.
 
-use skep_cluster::api::PortProtocol as ApiProtocol;
+use skep_cluster_api::PortProtocol as ApiProtocol;
 use skep_net::PortProtocol;
 
 /// Converts a protocol to the swarm's type.

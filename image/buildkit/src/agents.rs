@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use bollard_buildkit_proto::moby::sshforward::v1::ssh_server::Ssh;
 use bollard_buildkit_proto::moby::sshforward::v1::{BytesMessage, CheckAgentRequest, CheckAgentResponse};
 use futures::stream::BoxStream;
+use skep_builder::{AGENT_MESSAGE_BYTES_MAX, agent_refusal};
+use skep_common::error::{Error, Result};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::parts::{create_response_stream, messages_to_byte_reader, to_grpc_status};
-use skep_base::error::{Error, Result};
-use skep_builder::{AGENT_MESSAGE_BYTES_MAX, agent_refusal};
 
 /// The ID of the SSH agent to use when a `RUN --mount=type=ssh` instruction specifies no `id`.
 const DEFAULT_AGENT_ID: &str = "default";

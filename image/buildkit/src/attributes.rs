@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use bollard_buildkit_proto::moby::buildkit::v1::{CacheOptions, CacheOptionsEntry, Exporter, SolveRequest};
 use serde::Serialize;
+use skep_builder::BuildImage;
+use skep_common::error::{Error, Result};
 use skep_common::human::parse_binary_size;
 use skep_image::Reference;
-
-use skep_base::error::{Error, Result};
-use skep_builder::BuildImage;
 
 const FRONTEND: &str = "dockerfile.v0";
 /// The entitlement that a build on the host network needs.

@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 
 use bollard_buildkit_proto::fsutil::types::Stat;
 use rustix::fs::{FileType, Mode, OFlags, major, minor, open};
-
-use skep_base::error::{Error, Result};
 use skep_builder::patterns::FileFilter;
+use skep_common::error::{Error, Result};
 
 /// The only xattr that is sent: file capabilities. All others are specific to this host.
 const CAPABILITY: &str = "security.capability";

@@ -10,6 +10,8 @@ use bollard_buildkit_proto::moby::filesync::v1::BytesMessage;
 use bollard_buildkit_proto::moby::filesync::v1::file_send_server::FileSend;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result};
 use skep_image::{ImageId, Reference};
 use skep_runtime::unpack_to_host_path;
 use tokio_util::io::SyncIoBridge;
@@ -17,8 +19,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::parts::{messages_to_byte_reader, to_grpc_status};
 use crate::ImageLoader;
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result};
 
 /// The destination of a build result.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl ExportReceiver {
                 *self.image.lock().unwrap_or_else(PoisonError::into_inner) = image;
             }
             BuildTarget::Archive(mut file) => {
-                io::copy(&mut archive, &mut file).map_err(Error::Pipe)?;
+                io::copy(&mut archive, &mut file).map_err(Error::pipe)?;
             }
             BuildTarget::Directory(path) => {
                 fs::create_dir_all(&path).map_err(Error::file("create", &path))?;
@@ -71,7 +71,7 @@ impl ExportReceiver {
             BuildTarget::Elsewhere => {}
         }
         // Drain the padding after the archive's end: BuildKit fails if the stream is not read completely.
-        io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
+        io::copy(&mut archive, &mut io::sink()).map_err(Error::pipe)?;
         Ok(())
     }
 }
@@ -89,7 +89,7 @@ impl FileSend for ExportService {
     ) -> Result<Response<Self::DiffCopyStream>, Status> {
         let archive = SyncIoBridge::new(messages_to_byte_reader(request.into_inner(), |part| part.data));
         let export_receiver = self.0.clone();
-        run_blocking(move || export_receiver.write_archive_to_target(archive))
+        try_blocking(move || export_receiver.write_archive_to_target(archive))
             .await
             .map_err(|error| to_grpc_status(&error))?;
         Ok(Response::new(stream::empty().boxed()))

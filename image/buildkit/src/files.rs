@@ -10,6 +10,9 @@ use bollard_buildkit_proto::moby::filesync::v1::file_sync_server::FileSync;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use percent_encoding::percent_decode_str;
+use skep_builder::patterns::{FileFilter, Patterns};
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tonic::metadata::MetadataMap;
@@ -18,9 +21,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::directory::{Directory, is_regular_file};
 use super::links::resolve_follow_paths;
 use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result};
-use skep_builder::patterns::{FileFilter, Patterns};
 
 /// The directories that a build may read, by name.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ impl FileSync for FileSyncService {
         Ok(Response::new(create_response_stream(|sender| async move {
             let directory_to_list = directory.clone();
             let context_files =
-                run_blocking(move || directory_to_list.list_matching_files(&params.to_filter(&directory_to_list)?))
+                try_blocking(move || directory_to_list.list_matching_files(&params.to_filter(&directory_to_list)?))
                     .await
                     .map_err(|error| to_grpc_status(&error))?;
             // Size the channel so that it can hold one BuildKit content request for every listed file, plus the end-of-transfer message.
@@ -109,7 +109,7 @@ async fn serve_files(
             .path
             .clone();
         let (directory, sender) = (directory.clone(), sender.clone());
-        let send_result = run_blocking(move || send_file(&directory, &name, id, &sender)).await;
+        let send_result = try_blocking(move || send_file(&directory, &name, id, &sender)).await;
         send_result.map_err(|error| to_grpc_status(&error))?;
     }
     Ok(())

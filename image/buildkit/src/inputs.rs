@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use skep_builder::BuildImage;
 use skep_common::compression::{Compression, is_plain_tar, read_prefix};
+use skep_common::error::{Error, Result};
 use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_image::Digest;
 
 use super::directory::Directory;
-use skep_base::error::{Error, Result};
-use skep_builder::BuildImage;
 
 /// BuildKit's names for the context directory and the Dockerfile's directory.
 const CONTEXT: &str = "context";
@@ -73,7 +73,7 @@ impl BuildInputs {
 
     /// Uses stdin either as a context archive or as a Dockerfile without a context, depending on its first bytes.
     fn use_stdin_context(&mut self, mut input: Box<dyn Read + Send>, file: Option<&str>) -> Result<()> {
-        let prefix = read_prefix(&mut input).map_err(Error::Pipe)?;
+        let prefix = read_prefix(&mut input).map_err(Error::pipe)?;
         let is_archive = is_plain_tar(&prefix) || Compression::detect(&prefix).is_some();
         let input = Box::new(io::Cursor::new(prefix).chain(input));
         if !is_archive {
@@ -160,8 +160,9 @@ fn is_remote_context(location: &str) -> bool {
 mod tests {
     use std::fs;
 
-    use super::*;
     use skep_builder::patterns::FileFilter;
+
+    use super::*;
 
     fn inputs(context: &str, options: &[(&str, &str)], input: &[u8]) -> Result<BuildInputs> {
         let options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

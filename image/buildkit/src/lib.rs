@@ -35,6 +35,9 @@ use bollard_buildkit_proto::moby::buildkit::v1::control_client::ControlClient;
 use bollard_buildkit_proto::moby::buildkit::v1::{SolveRequest, StatusRequest};
 use serde_json::{Map, Value};
 use skep_builder::{BuildImage, BuildProgress, BuildSecret};
+use skep_common::ErrorKind;
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::names::random_id;
 use skep_image::{CredentialFiles, ImageId};
 use tokio::task::{JoinSet, yield_now};
@@ -49,9 +52,6 @@ use self::inputs::BuildInputs;
 pub use self::relay::BuildRelay;
 pub use self::server::BuildKit;
 use self::session::Session;
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result, chain_of};
-use skep_common::ErrorKind;
 
 /// The maximum message size, the same as in BuildKit's client.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -118,7 +118,7 @@ impl BuildKit {
         let control_client = ControlClient::new(self.connect().await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let BuildSession { input, secrets, agents: ssh_agents, credentials, cache_from, cache_to, output, target } =
             build;
-        let (request, inputs) = run_blocking(move || {
+        let (request, inputs) = try_blocking(move || {
             let inputs = BuildInputs::from_request(&request, input)?;
             Ok((request, inputs))
         })

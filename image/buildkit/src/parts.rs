@@ -6,13 +6,12 @@ use std::io::{self, Cursor, Read};
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use skep_common::error::{Error, chain_of};
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::StreamReader;
 use tonic::{Status, Streaming};
-
-use skep_base::error::{Error, chain_of};
 
 /// The chunk size in bytes; BuildKit accepts up to 4 MB.
 const CHUNK_BYTES: usize = 128 << 10;

@@ -20,6 +20,8 @@ use hyper::client::conn::http2::SendRequest;
 use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::uri::PathAndQuery;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use skep_common::ErrorKind;
+use skep_common::error::{Error, Result, chain_of};
 use skep_image::Reference;
 use tokio::io::{AsyncRead, AsyncWrite, duplex, join};
 use tonic::body::Body;
@@ -36,8 +38,6 @@ use super::session::{SESSION_ID_HEADER, SESSION_METHOD_HEADER, TUNNEL_BUFFER_BYT
 use super::solve::{RawCodec, RewrittenSolve, encode_image_id};
 use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE, MESSAGE_BYTES_MAX};
 use crate::ImageLoader;
-use skep_base::error::{Error, Result, chain_of};
-use skep_common::ErrorKind;
 
 const NO_BUILDKIT: &str = "skep has no BuildKit: set BUILDKIT_HOST for skep api to where one listens, or DOCKER_BUILDKIT=0 \
                            for docker, to use skep's own builder";

@@ -4,12 +4,11 @@ use std::io::ErrorKind as IoErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_common::input;
+use skep_common::error::{Error, Result, chain_of};
+use skep_common::{ErrorKind, input};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::{HEADER_BYTES_MAX, HTTP2_WINDOW_SIZE};
-use skep_base::error::{Error, Result, chain_of};
-use skep_common::ErrorKind;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A build may be silent for hours, so TCP keepalive detects a dead host.

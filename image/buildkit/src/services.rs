@@ -19,14 +19,14 @@ use bollard_buildkit_proto::moby::upload::v1::BytesMessage;
 use bollard_buildkit_proto::moby::upload::v1::upload_server::Upload;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use skep_builder::BuildSecret;
+use skep_common::blocking::try_blocking;
+use skep_common::error::Error;
 use skep_common::input;
 use skep_image::CredentialFiles;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::parts::{create_response_stream, read_in_chunks, to_grpc_status};
-use skep_base::blocking::run_blocking;
-use skep_base::error::Error;
-use skep_builder::BuildSecret;
 
 /// The host of docker.io, which BuildKit uses when it requests the credentials.
 const DOCKER_HUB: &str = "registry-1.docker.io";
@@ -40,7 +40,7 @@ impl Auth for AuthService {
     async fn credentials(&self, request: Request<CredentialsRequest>) -> Result<Response<CredentialsResponse>, Status> {
         let (credential_files, host) = (self.0.clone(), request.into_inner().host);
         let registry = if host == DOCKER_HUB { "docker.io".to_owned() } else { host };
-        let credential_lookup = run_blocking(move || Ok(credential_files.find(&registry, "")?))
+        let credential_lookup = try_blocking(move || Ok(credential_files.find(&registry, "")?))
             .await
             .map_err(|error| to_grpc_status(&error))?;
         if let Some(helper_error) = credential_lookup.trouble {
@@ -89,7 +89,7 @@ impl Secrets for SecretService {
             Some(BuildSecret::Value(value)) => value,
             Some(BuildSecret::File(path)) => {
                 let read_result =
-                    run_blocking(move || input::read_file(&path).map_err(Error::file("read", &path))).await;
+                    try_blocking(move || input::read_file(&path).map_err(Error::file("read", &path))).await;
                 read_result.map_err(|error| to_grpc_status(&error))?
             }
             None => {
@@ -116,7 +116,7 @@ impl Upload for UploadService {
             input.ok_or_else(|| Status::not_found("no build context on standard input, or it was already sent"))?;
         Ok(Response::new(create_response_stream(|sender| async move {
             let send_chunk = move |data| sender.blocking_send(BytesMessage { data }).is_ok();
-            run_blocking(move || read_in_chunks(input, send_chunk).map_err(Error::Pipe))
+            try_blocking(move || read_in_chunks(input, send_chunk).map_err(Error::pipe))
                 .await
                 .map_err(|error| to_grpc_status(&error))
         })))

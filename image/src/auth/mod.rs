@@ -188,6 +188,13 @@ impl Credentials {
     }
 }
 
+impl From<AuthError> for skep_common::error::Error {
+    fn from(error: AuthError) -> Self {
+        let is_refused = matches!(error, AuthError::Refused { .. });
+        Self::wrap(if is_refused { ErrorKind::Unauthenticated } else { ErrorKind::Internal }, error)
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {

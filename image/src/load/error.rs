@@ -155,3 +155,10 @@ impl From<StoreError> for LoadError {
         LoadError::Store(error)
     }
 }
+
+impl From<LoadError> for skep_common::error::Error {
+    fn from(error: LoadError) -> Self {
+        let is_retryable = error.is_retryable();
+        Self::wrap(error.kind(), error).with_retryable(is_retryable)
+    }
+}

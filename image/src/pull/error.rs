@@ -147,6 +147,13 @@ impl From<StoreError> for PullError {
     }
 }
 
+impl From<PullError> for skep_common::error::Error {
+    fn from(error: PullError) -> Self {
+        let is_retryable = error.is_retryable();
+        Self::wrap(error.kind(), error).with_retryable(is_retryable)
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

@@ -61,3 +61,10 @@ impl PushError {
         }
     }
 }
+
+impl From<PushError> for skep_common::error::Error {
+    fn from(error: PushError) -> Self {
+        let is_retryable = error.is_retryable();
+        Self::wrap(error.kind(), error).with_retryable(is_retryable)
+    }
+}

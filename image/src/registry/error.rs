@@ -358,6 +358,12 @@ fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls:
     }
 }
 
+impl From<RegistryError> for skep_common::error::Error {
+    fn from(error: RegistryError) -> Self {
+        Self::wrap(error.kind(), error)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -200,6 +200,13 @@ impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
     }
 }
 
+impl From<StoreError> for skep_common::error::Error {
+    fn from(error: StoreError) -> Self {
+        let is_retryable = error.is_retryable();
+        Self::wrap(error.kind(), error).with_retryable(is_retryable)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

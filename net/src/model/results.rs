@@ -151,6 +151,16 @@ pub enum Backend {
     Nftables,
 }
 
+impl Backend {
+    /// The name in `info` and in a node's description.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ipvs => "ipvs",
+            Self::Nftables => "nftables",
+        }
+    }
+}
+
 /// The result of [`Net::apply_node`](crate::Net::apply_node).
 #[derive(Debug, Default)]
 #[must_use = "what could not be made is told here only"]

@@ -1,7 +1,9 @@
 //! Runs blocking work on tokio's blocking thread pool. Once started, the work completes even if its caller is cancelled.
 
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinError, JoinHandle};
+
+use crate::error::{Error, ErrorKind, Result};
 
 /// Blocking work panicked, or the runtime shut down before it started.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +32,36 @@ pub async fn run_blocking_or_unwind<T: Send + 'static>(work: impl FnOnce() -> T 
     })
 }
 
+/// Maximum number of concurrent [`blocking_read`] calls.
+const MAX_CONCURRENT_READS: usize = 8;
+
+static READ_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_READS);
+
+/// [`run_blocking`] for work that can fail.
+///
+/// # Errors
+/// The errors of `work`.
+pub async fn try_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let result = run_blocking(work).await;
+    result.map_err(|_| Error::new(ErrorKind::Internal, "the operation did not complete"))?
+}
+
+/// Like [`try_blocking`], with a concurrency limit, for work that only reads files and never waits. Hundreds of watchers of
+/// one object all read it when it changes, and would each take a thread.
+///
+/// # Errors
+/// The errors of `work`.
+pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    // The semaphore is never closed. The permit is held until the work is done, even if the future is dropped.
+    let permit = READ_PERMITS.acquire().await.ok();
+    try_blocking(move || {
+        let result = work();
+        drop(permit);
+        result
+    })
+    .await
+}
+
 /// Starts `work` immediately, outside the caller's span, which it may outlive. The receiver gets nothing if the work does
 /// not complete.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> oneshot::Receiver<T> {
@@ -48,6 +80,11 @@ fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> (JoinH
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::{Arc, Barrier};
+
+    use futures::FutureExt;
+    use futures::future::join_all;
     use tracing::{Dispatch, Instrument, Span, dispatcher};
 
     use super::*;
@@ -69,5 +106,31 @@ mod tests {
         let expected = span.id().unwrap();
         let work = move || dispatcher::with_default(&subscriber, || Span::current().id());
         assert_eq!(run_blocking(work).instrument(span).await.unwrap(), Some(expected));
+    }
+
+    #[tokio::test]
+    async fn concurrent_blocking_reads_are_limited() {
+        let all = Arc::new(Barrier::new(MAX_CONCURRENT_READS + 1));
+        let barrier_wait = || {
+            let all = Arc::clone(&all);
+            move || {
+                all.wait();
+                Ok(())
+            }
+        };
+        let reads = (0..MAX_CONCURRENT_READS).map(|_| {
+            let (started, ended) = (barrier_wait(), barrier_wait());
+            blocking_read(move || started().and_then(|()| ended()))
+        });
+        let another = async {
+            try_blocking(barrier_wait()).await.unwrap();
+            assert_eq!(READ_PERMITS.available_permits(), 0);
+            let mut queued_read = pin!(blocking_read(|| Ok(())));
+            assert!(queued_read.as_mut().now_or_never().is_none());
+            try_blocking(barrier_wait()).await.unwrap();
+            queued_read.await
+        };
+        let (results, another) = tokio::join!(join_all(reads), another);
+        assert!(results.iter().all(Result::is_ok) && another.is_ok());
     }
 }

@@ -152,6 +152,11 @@ pub fn boot_id() -> String {
     }
 }
 
+/// The hostname in this process's UTS namespace.
+pub fn hostname() -> String {
+    nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

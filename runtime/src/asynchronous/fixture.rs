@@ -7,10 +7,11 @@ use serde_json::json;
 use skep_common::files::{Durability, make_directory, store};
 use skep_common::names::random_id;
 use skep_common::procfs::{boot_id, start_ticks};
-use skep_runtime::state::{ContainerState, ProcessId, Status};
-use skep_runtime::{Roots, Runtime};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
+
+use crate::state::{ContainerState, ProcessId, Status};
+use crate::{Roots, Runtime};
 
 /// A test container in its own directory.
 pub(super) struct Container {

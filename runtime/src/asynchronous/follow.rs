@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use futures::{Stream, stream};
-use skep_runtime::{Follow, Read};
+use skep_common::blocking::blocking_read;
+use skep_common::error::Result;
 use tokio::net::unix::pipe::Receiver;
 
-use crate::blocking::blocking_read;
-use crate::error::Result;
+use crate::{Follow, Read};
 
 /// Maximum number of entries per batch. Entries are batched because each read runs on a blocking thread.
 pub(super) const BATCH: usize = 256;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use skep_runtime::{ExecOptions, Output, Runtime};
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result};
 
-use crate::blocking::run_blocking;
-use crate::error::{Error, Result};
-use crate::streams::AsyncSession;
+use crate::asynchronous::AsyncSession;
+use crate::{ExecOptions, Output, Runtime};
 
 /// With no grace period, the hooks would not even start.
 const PRE_STOP_TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -26,7 +26,7 @@ pub fn exec_lifecycle_hooks<'a>(
         for options in hooks {
             let command = options.args.join(" ");
             let (runtime, container) = (runtime.clone(), container.to_owned());
-            let mut session = AsyncSession::new(run_blocking(move || Ok(runtime.exec(&container, &options)?)).await?)?;
+            let mut session = AsyncSession::new(try_blocking(move || Ok(runtime.exec(&container, &options)?)).await?)?;
             while let Some(output) = session.next().await? {
                 if let Output::Ended(code) = output
                     && code != 0

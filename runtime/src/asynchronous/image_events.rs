@@ -1,11 +1,11 @@
 //! Records pulls and removals of images in the event journal.
 
 use futures::future::BoxFuture;
-use jiff::Timestamp;
+use skep_common::blocking::try_blocking;
 use skep_image::{Image, Progress, PullError, PullOptions, Pulled, Reference, Removed};
-use skep_runtime::Runtime;
 
-use crate::blocking::run_blocking;
+use crate::Runtime;
+use crate::kernel::process::now;
 
 /// Pulls an image and logs a `pull` event. The future is boxed so that it is compiled only in this crate.
 ///
@@ -20,7 +20,7 @@ pub fn pull_and_log_event<'a>(
     Box::pin(async move {
         let pulled_image = skep_image::pull(runtime.images(), reference, options, progress).await?;
         let (runtime, reference, id) = (runtime.clone(), reference.clone(), pulled_image.id);
-        let log_result = run_blocking(move || {
+        let log_result = try_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
                 "pull",
@@ -30,7 +30,7 @@ pub fn pull_and_log_event<'a>(
             );
             // Only tags need the time of the last check, because a reference by digest never becomes stale.
             if reference.digest().is_none() {
-                runtime.images().set_last_checked_at(&id, Timestamp::now())?;
+                runtime.images().set_last_checked_at(&id, now())?;
             }
             Ok(())
         });

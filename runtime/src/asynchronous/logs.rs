@@ -1,10 +1,10 @@
 //! A container's log as an async stream.
 
 use futures::Stream;
-use skep_runtime::{LogEntry, LogReader};
+use skep_common::error::Result;
 
 use super::follow::stream_reader_entries;
-use crate::error::Result;
+use crate::{LogEntry, LogReader};
 
 /// The entries of a log, oldest first. A followed log ends when the container exits. An idle follower holds no thread.
 pub fn logs(reader: LogReader) -> impl Stream<Item = Result<LogEntry>> + Send + use<> {
@@ -22,12 +22,12 @@ mod tests {
 
     use futures::{StreamExt, TryStreamExt};
     use serde_json::json;
-    use skep_runtime::LogOptions;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::streams::fixture::Container;
-    use crate::streams::follow::BATCH;
+    use crate::LogOptions;
+    use crate::asynchronous::fixture::Container;
+    use crate::asynchronous::follow::BATCH;
 
     fn append_line(path: &Path, line: &str) {
         let mut file = File::options().create(true).append(true).open(path).unwrap();

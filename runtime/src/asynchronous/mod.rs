@@ -6,6 +6,8 @@ mod events;
 #[cfg(test)]
 mod fixture;
 mod follow;
+pub mod hooks;
+pub mod image_events;
 mod logs;
 mod session;
 mod stats;

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::{Stream, stream};
-use skep_runtime::{Ahead, Input, Output, OutputDecoder, Peer, Session};
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result};
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::blocking::run_blocking;
-use crate::error::{Error, Result};
+use crate::{Ahead, Input, Output, OutputDecoder, Peer, Session};
 
 /// Buffer size for one read.
 const READ_SIZE: usize = 16 << 10;
@@ -83,7 +83,7 @@ impl AsyncSession {
                     // The loss of a process on another host is detected only once both directions are shut down.
                     rustix::net::shutdown(socket, rustix::net::Shutdown::Both).ok();
                     let peer = peer.clone();
-                    let exit_code = run_blocking(move || Ok(peer.after_hang_up()?)).await?;
+                    let exit_code = try_blocking(move || Ok(peer.after_hang_up()?)).await?;
                     self.ended = true;
                     return Ok(Some(Output::Ended(exit_code)));
                 }
@@ -123,7 +123,7 @@ impl SessionInput {
     /// The signal is invalid, or the process is unreachable.
     pub async fn signal(&self, number: i32) -> Result<()> {
         let peer = self.shared.peer.clone();
-        run_blocking(move || Ok(peer.signal(number)?)).await
+        try_blocking(move || Ok(peer.signal(number)?)).await
     }
 
     /// Writes until at most `max_pending` bytes are queued.
@@ -162,14 +162,14 @@ pub async fn await_session(attach_state: Ahead) -> Result<AsyncSession> {
         Ahead::Running(running_session) => return AsyncSession::new(running_session),
         Ahead::Awaited(pending_session) => pending_session,
     };
-    let wait_error = |source| Error::from(skep_runtime::Error::System { call: "wait for a container's start", source });
+    let wait_error = |source| Error::from(crate::Error::System { call: "wait for a container's start", source });
     let listener = UnixListener::from_std(pending_session.listener()?).map_err(wait_error)?;
     let (socket, _) = listener.accept().await.map_err(wait_error)?;
     AsyncSession::new(pending_session.session(socket.into_std().map_err(wait_error)?)?)
 }
 
 fn system_error(operation: &'static str, source: io::Error) -> Error {
-    skep_runtime::Error::System { call: operation, source }.into()
+    crate::Error::System { call: operation, source }.into()
 }
 
 #[cfg(test)]

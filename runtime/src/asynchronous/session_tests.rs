@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use skep_runtime::{Attach, FarEnd};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::*;
-use crate::streams::fixture::Container;
+use crate::asynchronous::fixture::Container;
+use crate::{Attach, FarEnd};
 
 /// Long enough for any possible progress; a future that is still pending after this is blocked.
 const A_WHILE: Duration = Duration::from_millis(50);
@@ -83,13 +83,13 @@ async fn attach_session_read_future_does_not_contain_the_read_buffer() {
 struct Far(std::os::unix::net::UnixStream);
 
 impl FarEnd for Far {
-    fn signal(&self, _: i32) -> skep_runtime::Result<()> {
+    fn signal(&self, _: i32) -> crate::Result<()> {
         Ok(())
     }
 
-    fn after_hang_up(&self) -> skep_runtime::Result<i32> {
+    fn after_hang_up(&self) -> crate::Result<i32> {
         let rest = std::io::copy(&mut &self.0, &mut std::io::sink());
-        rest.map(|_| 9).map_err(|source| skep_runtime::Error::System { call: "read", source })
+        rest.map(|_| 9).map_err(|source| crate::Error::System { call: "read", source })
     }
 }
 

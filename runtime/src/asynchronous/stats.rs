@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::{Stream, stream};
-use skep_runtime::{Runtime, StatsSample};
+use skep_common::blocking::blocking_read;
+use skep_common::error::Result;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::blocking::blocking_read;
-use crate::error::Result;
+use crate::{Runtime, StatsSample};
 
 /// Yields a resource usage sample now and after every `sample_interval`; ends with an error once the container is removed.
 pub fn stats(
@@ -34,10 +34,10 @@ mod tests {
     use std::pin::pin;
 
     use futures::StreamExt;
+    use skep_common::ErrorKind;
 
     use super::*;
-    use crate::ErrorKind;
-    use crate::streams::fixture::Container;
+    use crate::asynchronous::fixture::Container;
 
     #[tokio::test]
     async fn stats_stream_continues_until_container_is_removed() {

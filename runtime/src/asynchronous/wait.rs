@@ -1,11 +1,11 @@
 //! Waits asynchronously for a container to exit or be removed, without holding a thread.
 
-use skep_runtime::{Ahead, Output, Runtime};
+use skep_common::ErrorKind;
+use skep_common::blocking::try_blocking;
+use skep_common::error::Result;
 
 use super::session::await_session;
-use crate::ErrorKind;
-use crate::blocking::run_blocking;
-use crate::error::{Error, Result};
+use crate::{Ahead, Output, Runtime};
 
 /// The condition to wait for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub async fn wait(
         // its exit code in the event journal.
         Err(error) if error.kind() == ErrorKind::NotFound && condition != WaitCondition::NextExit => {
             let (journal, id) = (runtime.journal(), container);
-            run_blocking(move || {
+            try_blocking(move || {
                 let exit_code = journal.late_exit_code(&id).ok_or(error)?;
                 Ok(WaitState { id, exit_code, next_exit: None })
             })
@@ -69,7 +69,7 @@ struct WaitState {
 
 async fn observe_container_state(runtime: &Runtime, container: String, condition: WaitCondition) -> Result<WaitState> {
     let runtime = runtime.clone();
-    run_blocking(move || observe_container_state_blocking(&runtime, &container, condition)).await
+    try_blocking(move || observe_container_state_blocking(&runtime, &container, condition)).await
 }
 
 fn observe_container_state_blocking(runtime: &Runtime, container: &str, condition: WaitCondition) -> Result<WaitState> {
@@ -83,7 +83,7 @@ fn observe_container_state_blocking(runtime: &Runtime, container: &str, conditio
         Ok(Ahead::Awaited(_)) if condition == WaitCondition::NotRunning => {
             Ok(finished_state(runtime.wait(&record.id)?))
         }
-        Err(skep_runtime::Error::NotRunning(_)) => Ok(finished_state(runtime.wait(&record.id)?)),
+        Err(crate::Error::NotRunning(_)) => Ok(finished_state(runtime.wait(&record.id)?)),
         next_exit => Ok(WaitState { next_exit: Some(next_exit?), ..finished_state(state.exit_code) }),
     }
 }
@@ -95,13 +95,13 @@ async fn await_exit_code(runtime: &Runtime, wait_state: &WaitState, next_exit: A
         match session.next().await {
             Ok(Some(Output::Ended(exit_code))) => return Ok(exit_code),
             Ok(Some(_)) => {}
+            Err(error) if !matches!(error.downcast_ref(), Some(crate::Error::Refused(_))) => return Err(error),
             // The container never ran: it could not be started, or was removed.
-            Ok(None) | Err(Error::Runtime(skep_runtime::Error::Refused(_))) => {
+            Ok(None) | Err(_) => {
                 let (runtime, id) = (runtime.clone(), wait_state.id.clone());
-                let recorded_exit_code = run_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
+                let recorded_exit_code = try_blocking(move || Ok(runtime.record(&id)?.1.exit_code)).await;
                 return Ok(recorded_exit_code.unwrap_or(wait_state.exit_code));
             }
-            Err(error) => return Err(error),
         }
     }
 }
@@ -113,12 +113,12 @@ mod tests {
     use std::pin::pin;
 
     use futures::FutureExt;
-    use skep_runtime::Subject;
     use tokio::io::AsyncWriteExt;
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::streams::fixture::Container;
+    use crate::Subject;
+    use crate::asynchronous::fixture::Container;
 
     const ENDED: &[u8] = b"x\0\0\0\x0f{\"exit_code\":7}";
 

@@ -1,7 +1,7 @@
 //! API version compatibility for container create and update requests.
 
-use skep_engine::containers::CreateContainer;
 use skep_engine::docker::create::{HostConfig, Resources};
+use skep_engine::host::containers::CreateContainer;
 
 use crate::failure::{Failure, Result};
 use crate::version::Version;

@@ -10,7 +10,7 @@ use futures::stream::{self, BoxStream};
 use futures::{SinkExt, Stream, StreamExt};
 use jiff::Timestamp;
 use serde::Deserialize;
-use skep_engine::streams::{Attachment, DetachKeys};
+use skep_engine::host::streams::{Attachment, DetachKeys};
 use skep_runtime::{Attach, Input, LogOptions};
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;

@@ -5,9 +5,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::containers::{CreateContainer, PruneContainers, RemoveContainer, UpdateContainer};
 use skep_engine::docker::create::{CreateRequest, CreateResponse, UpdateRequest};
-use skep_engine::images::{PlatformChoice, PullPolicy};
+use skep_engine::host::containers::{CreateContainer, PruneContainers, RemoveContainer, UpdateContainer};
+use skep_engine::host::images::{PlatformChoice, PullPolicy};
 use skep_engine::{Error, ErrorKind};
 
 use super::api_versions;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use skep_engine::Error;
 use skep_engine::docker::exec::{ExecInspect, ExecRequest, StartRequest};
 use skep_engine::error::chain_of;
-use skep_engine::streams::DetachKeys;
+use skep_engine::host::streams::DetachKeys;
 use skep_runtime::Output;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use skep_common::names::random_id;
 use skep_engine::docker::exec::{ExecInspect, ExecRequest, ProcessConfig};
-use skep_engine::streams::{AsyncSession, SessionInput};
+use skep_engine::host::streams::{AsyncSession, SessionInput};
 use skep_engine::{Engine, Error};
 use skep_runtime::{ExecOptions, Input, Output};
 use tokio::sync::{mpsc, oneshot};

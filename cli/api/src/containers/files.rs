@@ -105,7 +105,7 @@ pub(super) async fn list_filesystem_changes(State(node): State<Node>, Path(id): 
         })?;
         // Go encodes a nil slice as `null`.
         let json_suffix = if separator == "[" { "null" } else { "]" };
-        writer.write_all(json_suffix.as_bytes()).map_err(Error::Pipe)
+        writer.write_all(json_suffix.as_bytes()).map_err(Error::pipe)
     })
     .await
 }

@@ -7,9 +7,9 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_common::names::short_id;
-use skep_engine::containers::ListContainers;
 use skep_engine::docker::container::{Container, Summary, SummaryHealth, Top};
 use skep_engine::docker::image::Descriptor;
+use skep_engine::host::containers::ListContainers;
 use skep_engine::{Error, ErrorKind};
 
 use super::execs::Execs;

@@ -11,7 +11,7 @@ use futures::{FutureExt, stream};
 use serde::Deserialize;
 use serde_json::json;
 use skep_engine::error::chain_of;
-use skep_engine::streams::WaitCondition;
+use skep_engine::host::streams::WaitCondition;
 use skep_engine::{Error, ErrorKind};
 use skep_runtime::StopOptions;
 use skep_runtime::state::Status;

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::Error;
 use skep_engine::error::chain_of;
-use skep_engine::log_details::{escaped, prefix};
+use skep_engine::host::log_details::{escaped, prefix};
 use skep_engine::time::{parse_time_arg, rfc3339};
 use skep_runtime::{LogEntry, LogOptions, LogStream};
 

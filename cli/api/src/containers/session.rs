@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 use skep_engine::Error;
 use skep_engine::error::chain_of;
-use skep_engine::streams::{DetachKeys, SessionInput};
+use skep_engine::host::streams::{DetachKeys, SessionInput};
 use skep_runtime::{Input, Output};
 use tokio::io::AsyncReadExt;
 
@@ -24,7 +24,7 @@ const STDIN_BUFFER_SIZE: usize = 8 << 10;
 pub(super) fn parse_detach_keys(key_names: &str) -> Result<Option<Vec<u8>>> {
     let invalid_keys_error = |_| Failure::bad_request(format!("Invalid detach keys ({key_names}) provided"));
     (!key_names.is_empty())
-        .then(|| skep_engine::streams::parse_detach_keys(key_names))
+        .then(|| skep_engine::host::streams::parse_detach_keys(key_names))
         .transpose()
         .map_err(invalid_keys_error)
 }
@@ -114,7 +114,7 @@ pub(super) mod tests {
     use std::sync::Arc;
 
     use futures::{FutureExt, stream};
-    use skep_engine::streams::AsyncSession;
+    use skep_engine::host::streams::AsyncSession;
     use skep_runtime::{FarEnd, Session};
     use tokio_util::io::StreamReader;
 

@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt, future};
 use serde::Deserialize;
-use skep_engine::containers::stats::to_docker_stats;
 use skep_engine::docker::parse_json_time;
 use skep_engine::docker::stats::Stats;
+use skep_engine::host::containers::stats::to_docker_stats;
 
 use crate::Node;
 use crate::failure::{Failure, Result};

@@ -8,15 +8,14 @@ use axum::response::Response;
 use futures::{StreamExt, stream};
 use serde::Deserialize;
 use skep_engine::docker::progress::Line;
-use skep_engine::images::{ImportImage, LoadImages, PlatformChoice, SaveImages, words};
-use skep_engine::streams;
+use skep_engine::host::images::{ImportImage, LoadImages, PlatformChoice, SaveImages, words};
+use skep_engine::host::streams;
 use skep_image::{NoProgress, Progress, RegistrySettings};
 
 use super::{CreateParams, ImageName, parse_repo_and_tag, parse_single_platform};
-use crate::Node;
 use crate::failure::{Failure, Result};
 use crate::query::{Flag, Query, QueryPairs};
-use crate::transfer;
+use crate::{Node, transfer};
 
 /// `GET /images/NAME/get`
 pub(super) async fn save_image(

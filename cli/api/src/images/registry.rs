@@ -6,10 +6,11 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skep_engine::Error;
 use skep_engine::docker::image::Distribution;
 use skep_engine::docker::progress::{Detail, Line};
-use skep_engine::images::{PlatformChoice, SearchImages, words};
-use skep_engine::{Error, streams};
+use skep_engine::host::images::{PlatformChoice, SearchImages, words};
+use skep_engine::host::streams;
 use skep_image::{CredentialFiles, Credentials, Digest, PullOptions, Reference, SearchResult};
 
 use super::{CreateParams, ImageName, parse_platform_json, parse_reference, with_tag};
@@ -45,7 +46,7 @@ pub(super) async fn pull_image(node: Node, params: &CreateParams, headers: &Head
             let (tag_or_digest, text) = words::pull_started_message(reference);
             reporter.announce(Line { id: Some(tag_or_digest), ..Line::status(text) });
             let pull_result = match node.engine.pull_image(reference, &options, &*reporter).await {
-                Err(error) if all_tags && error.is_no_image() => {
+                Err(error) if all_tags && skep_engine::host::images::is_no_image(&error) => {
                     reporter.report(Line::status(words::SKIPPED));
                     continue;
                 }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::create::Config;
 use skep_engine::docker::image::{Deleted, Descriptor, HistoryItem, Image, Summary};
-use skep_engine::images::{CommitContainer, ListImages, PlatformChoice, PruneImages};
+use skep_engine::host::images::{CommitContainer, ListImages, PlatformChoice, PruneImages};
 use skep_engine::{Engine, Error, ErrorKind};
 use skep_image::Reference;
 

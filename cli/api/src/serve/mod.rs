@@ -41,10 +41,10 @@ use tower::ServiceExt;
 use self::connection::{Connection, ConnectionPermit};
 use self::sockets::{AcceptedConnection, ListeningSocket};
 pub use self::tls::{Identity, TlsFiles};
+use crate::Node;
 use crate::hijack::ConnectionClaim;
 use crate::transfer::{ActivityCounts, PRESENT};
-use crate::version::Version;
-use crate::{Node, version};
+use crate::version::{self, Version};
 
 /// Maximum concurrent connections per socket; further clients wait until one is closed.
 const CONNECTIONS_MAX: usize = 16 << 10;
@@ -353,7 +353,7 @@ pub(crate) mod tests {
     use axum::routing::post;
     use futures::FutureExt;
     use skep_engine::Engine;
-    use skep_engine::images::BuildRelay;
+    use skep_engine::host::images::BuildRelay;
     use skep_engine::swarm::AgentProgram;
     use skep_image::Environment;
     use skep_runtime::Roots;

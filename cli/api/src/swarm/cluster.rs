@@ -7,7 +7,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::swarm::{InitRequest, JoinRequest, Swarm, SwarmSpec};
-use skep_engine::swarm::connectivity::JOIN_CHECK_TIMEOUT;
+use skep_engine::swarm::membership::connectivity::JOIN_CHECK_TIMEOUT;
 use skep_engine::swarm::settings::Rotations;
 use skep_engine::{Error, ErrorKind};
 

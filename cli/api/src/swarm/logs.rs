@@ -14,9 +14,9 @@ use serde::Deserialize;
 use skep_engine::Error;
 use skep_engine::docker::service::TaskSpec;
 use skep_engine::error::chain_of;
-use skep_engine::log_details::{escaped, prefix};
-use skep_engine::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
+use skep_engine::host::log_details::{escaped, prefix};
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::logs::{ReadServiceLogs, ServiceLog, ServiceLogLine};
 use skep_engine::time::{parse_time_arg, rfc3339};
 use skep_runtime::LogStream;
 

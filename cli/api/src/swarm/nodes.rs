@@ -5,7 +5,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 use skep_engine::docker::node::{self as docker, NodeSpec};
-use skep_engine::nodes::ListNodes;
+use skep_engine::swarm::nodes::ListNodes;
 
 use super::{ObjectVersionParam, conflict_as_bad_request};
 use crate::Node;

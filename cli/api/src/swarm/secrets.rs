@@ -6,8 +6,8 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_engine::blobs::{BlobKind, ListBlobs};
 use skep_engine::docker::blob::{Blob, BlobSpec};
+use skep_engine::swarm::blobs::{BlobKind, ListBlobs};
 
 use super::{ObjectVersionParam, conflict_as_bad_request};
 use crate::Node;

@@ -7,9 +7,9 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_engine::docker::service::{Amounts, CreateResponse, Service, ServiceSpec};
-use skep_engine::networks::is_builtin;
-use skep_engine::services::image::Pinning;
-use skep_engine::services::{ListServices, insert_defaults};
+use skep_engine::host::networks::is_builtin;
+use skep_engine::swarm::services::image::Pinning;
+use skep_engine::swarm::services::{ListServices, insert_defaults};
 use skep_image::PullOptions;
 
 use super::{ObjectVersionParam, api_versions, logs};

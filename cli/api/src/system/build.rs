@@ -17,7 +17,7 @@ use serde_json::json;
 use skep_engine::docker::json::Lenient;
 use skep_engine::docker::progress::Line;
 use skep_engine::error::chain_of;
-use skep_engine::images::{BuildAccess, BuildImage, BuildProgress, CancellationToken};
+use skep_engine::host::images::{BuildAccess, BuildImage, BuildProgress, CancellationToken};
 use skep_engine::{Error, ErrorKind};
 use skep_image::{ImageId, PullOptions, Reference};
 use tokio::runtime::Handle;
@@ -239,7 +239,7 @@ fn registry_config_to_auth_file(header: &[u8]) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use axum::extract::{FromRequestParts, Request};
-    use skep_engine::images::BuildStep;
+    use skep_engine::host::images::BuildStep;
 
     use super::*;
 

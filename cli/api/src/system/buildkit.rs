@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use skep_engine::images::BuildRelay;
+use skep_engine::host::images::BuildRelay;
 
 use crate::Node;
 use crate::failure::{Failure, Result};
@@ -70,7 +70,7 @@ mod tests {
     use axum::body::Body;
     use axum::http::HeaderValue;
     use skep_engine::Engine;
-    use skep_engine::images::BuildKit;
+    use skep_engine::host::images::BuildKit;
     use skep_runtime::Roots;
 
     use super::*;

@@ -8,7 +8,7 @@ use futures::{TryStreamExt, future};
 use jiff::Timestamp;
 use serde::Deserialize;
 use skep_engine::docker::event::Message;
-use skep_engine::events::{EventItem, ReadEvents};
+use skep_engine::host::events::{EventItem, ReadEvents};
 use skep_engine::time::parse_time_arg;
 
 use crate::Node;

@@ -12,8 +12,8 @@ use axum::routing::{any, get, post};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use skep_engine::docker::info::{Info, SwarmInfo, Version as Program};
-use skep_engine::info::daemon_version;
-use skep_engine::logins::{Login, check_login};
+use skep_engine::host::info::daemon_version;
+use skep_engine::host::logins::{Login, check_login};
 use skep_engine::{Error, ErrorKind};
 
 use crate::Node;

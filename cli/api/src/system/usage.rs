@@ -5,7 +5,7 @@ use axum::extract::State;
 use serde_json::{Map, Value};
 use skep_engine::Error;
 use skep_engine::docker::usage::DiskUsage;
-use skep_engine::usage::Kind;
+use skep_engine::host::usage::Kind;
 
 use crate::Node;
 use crate::failure::Result;

@@ -365,7 +365,7 @@ fn every_compose_spec_key_round_trips() {
         let files = [&[("/p/compose.yaml", text)][..], &extra_files].concat();
         loaded(&files, |_| {}).unwrap().project
     };
-    let first = project(include_str!("../tests/every_key.yaml"));
+    let first = project(include_str!("../../tests/every_key.yaml"));
     let second = project(&first.to_yaml().unwrap());
     assert_eq!(first.services, second.services);
     assert_eq!((&first.networks, &first.volumes), (&second.networks, &second.volumes));

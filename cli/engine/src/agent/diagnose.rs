@@ -1,8 +1,7 @@
 //! The agent's part of `system check` and `network doctor`.
 
-use skep_cluster::api::{GetClusterRequest, InfoRequest, LocalState};
-use skep_cluster::client::{Client, ClientError};
-use skep_cluster::node;
+use skep_cluster_api::{GetClusterRequest, InfoRequest, LocalState};
+use skep_cluster_transport::client::{Client, ClientError, socket_path};
 use skep_common::waiting;
 use skep_net::Finding;
 use tokio::time::timeout;
@@ -36,7 +35,7 @@ impl Engine {
 
     async fn diagnose_membership(&self) -> Option<Finding> {
         let response_timeout = waiting::scaled(RESPONSE_TIMEOUT);
-        let client = match Client::connect(&node::socket_path(&self.roots().run_root)).await {
+        let client = match Client::connect(&socket_path(&self.roots().run_root)).await {
             Ok(client) => client,
             Err(ClientError::NotRunning) => {
                 let problem = "this node is in a swarm, but its agent does not run";

@@ -6,9 +6,8 @@
 use std::fs;
 
 use serde_json::{Value, json};
-use skep_cluster::api::InfoRequest;
-use skep_cluster::client::Client;
-use skep_cluster::node;
+use skep_cluster_api::InfoRequest;
+use skep_cluster_transport::client::{Client, socket_path};
 use skep_common::files::{self, Durability};
 use skep_common::waiting;
 
@@ -30,7 +29,7 @@ impl Engine {
     /// [`crate::ErrorKind::Forbidden`] for non-root callers.
     pub async fn dump_agent(&self) -> Result<Value> {
         self.require_root()?;
-        let socket = node::socket_path(&self.roots().run_root);
+        let socket = socket_path(&self.roots().run_root);
         let peer = tokio::net::UnixStream::connect(&socket).await.ok();
         let pid = peer.and_then(|peer| peer.peer_cred().ok()?.pid()).or_else(|| self.agent_pid());
         let info = async { Client::connect(&socket).await.ok()?.info(InfoRequest::default()).await.ok() };

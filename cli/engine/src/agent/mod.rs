@@ -11,10 +11,10 @@ mod watchdog;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use skep_cluster::client::{Client, ClientError};
-use skep_cluster::liveness::Liveness;
 use skep_cluster::node;
-pub use skep_cluster::timing::AGENT_RESTART_DELAY as RESTART_DELAY;
+use skep_cluster_model::liveness::Liveness;
+pub use skep_cluster_model::timing::AGENT_RESTART_DELAY as RESTART_DELAY;
+use skep_cluster_transport::client::{Client, ClientError, socket_path};
 
 pub(crate) use self::diagnose::diagnose_this_agent;
 use crate::ErrorKind;
@@ -53,7 +53,7 @@ impl Engine {
         if !self.is_in_swarm() {
             return Err(Error::new(ErrorKind::NotInSwarm, NOT_A_MANAGER));
         }
-        match Client::connect(&node::socket_path(&self.roots().run_root)).await {
+        match Client::connect(&socket_path(&self.roots().run_root)).await {
             Ok(client) => Ok(client),
             Err(ClientError::NotRunning) => Err(Error::new(
                 ErrorKind::Unavailable,

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::liveness::LoopReport;
+use skep_cluster_model::liveness::LoopReport;
+use skep_common::blocking::try_blocking;
 use skep_common::{files, waiting};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
 use super::liveness;
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 
@@ -65,7 +65,7 @@ pub(super) fn last_agent_pid(engine: &Engine) -> Option<i32> {
 pub(super) async fn serve(engine: &Engine) {
     let listener = loop {
         let engine = engine.clone();
-        let bind_result = run_blocking(move || bind(&engine)).await;
+        let bind_result = try_blocking(move || bind(&engine)).await;
         liveness().set_feature_error(FEATURE, bind_result.as_ref().err().map(|error| chain_of(error)));
         match bind_result {
             Ok(Some(listener)) => break listener,

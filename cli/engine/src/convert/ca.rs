@@ -1,12 +1,12 @@
 //! Converts the swarm's CA settings to Docker's JSON.
 
-use crate::docker::node::TlsInfo;
-use crate::docker::swarm::ExternalCa;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use skep_cluster::api;
-use skep_cluster::api::{ExternalCaProtocol, NodeAuthority, RootCa};
-use skep_cluster::ca::name_and_key;
+use skep_cluster_api::{self as api, ExternalCaProtocol, NodeAuthority, RootCa};
+use skep_cluster_transport::pki::name_and_key;
+
+use crate::docker::node::TlsInfo;
+use crate::docker::swarm::ExternalCa;
 
 /// Converts an external CA to Docker's form.
 pub(crate) fn to_docker_external_ca(external_ca: &api::ExternalCa) -> ExternalCa {

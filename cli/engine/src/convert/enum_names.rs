@@ -1,11 +1,12 @@
 //! Converts between the swarm's protobuf enums and Docker's names for them. Used by the JSON and the CLI's tables.
 
-use crate::error::{Error, Result};
-use skep_cluster::api::{
+use skep_cluster_api::{
     BackupConsistency, Balance, DependencyCondition, EndpointMode, MountType, NodeAvailability, NodeRole, NodeState,
     Overlap, PortProtocol, PublishMode, Reachability, RestartCondition, TaskState, UpdateFailureAction, UpdateOrder,
     UpdateState,
 };
+
+use crate::error::{Error, Result};
 
 /// The `source` value of a published port for which client addresses are replaced (SNAT) with the ingress node's address.
 pub(crate) const MASQUERADE: &str = "masquerade";

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::object_facts::Object;
-use skep_cluster::api::{ContainerHealth, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
-use skep_cluster::model::{BlobKind, TaskState};
+use skep_cluster_api::object_facts::Object;
+use skep_cluster_api::{ContainerHealth, NodeFacts, ObjectFacts, ServiceFacts, SwarmEvent, TaskFacts};
+use skep_cluster_model::{BlobKind, TaskState};
 
 use crate::convert::enum_names::EnumName;
 use crate::docker::event::{Actor, Message};
@@ -157,7 +157,7 @@ fn task_change_to_events(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::api::{ContainerStatus, NetworkFacts, NodeAvailability, NodeState, UpdateState};
+    use skep_cluster_api::{ContainerStatus, NetworkFacts, NodeAvailability, NodeState, UpdateState};
 
     use super::*;
 

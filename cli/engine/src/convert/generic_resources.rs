@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{ResourceUnits, Resources};
+use skep_cluster_api::{ResourceUnits, Resources};
 
 use crate::docker::service::{DiscreteResource, GenericResource, NamedResource};
 use crate::error::{Error, Result};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use skep_cluster::api::{GetNetworkResponse, Network as SwarmNetwork};
-use skep_cluster::model::VXLAN_OPTION;
+use skep_cluster_api::{GetNetworkResponse, Network as SwarmNetwork};
+use skep_cluster_model::VXLAN_OPTION;
 use skep_net::{EndpointView, Ipv6Pool, NetworkDefinition, NetworkView};
 
 use crate::docker::Named;

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api;
-use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS};
+use skep_cluster_api as api;
+use skep_cluster_model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS};
 
 use crate::convert::service_to_docker;
 use crate::docker::service::{EndpointSpec, Preference, RestartPolicy, ServiceSpec};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_cluster::api::{AcmeChallenge, ProxySpec};
+use skep_cluster_api::{AcmeChallenge, ProxySpec};
 use skep_routes::{Declaration, Resolved, RouteSpec, ServiceInput};
 
 use crate::docker::service::ServiceSpec;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
-use skep_cluster::api::{
+use skep_cluster_api::{
     Affinity, BackupPolicy, BlobKind, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec, Hook, JobRun,
     KeptPort, Mount, Network, PortConfig, Resources, RestartPolicy, Service, ServiceCounts, ServiceSpec, Task,
     TaskSpec, TaskState, UpdateConfig, UpdateState, service_spec,
 };
-use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
+use skep_cluster_model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_MAX_DEFAULT_NS, Task as ModelTask};
 
 use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};
@@ -271,7 +271,7 @@ fn to_docker_placement(task: &TaskSpec) -> docker::Placement {
     };
     let preferences =
         placement.spread.iter().map(to_spread_preference).chain(placement.affinities.iter().map(to_docker_preference));
-    let to_docker_platform = |platform: &skep_cluster::api::Platform| docker::Platform {
+    let to_docker_platform = |platform: &skep_cluster_api::Platform| docker::Platform {
         architecture: Some(platform.architecture.clone()),
         os: Some(platform.os.clone()),
     };
@@ -466,7 +466,7 @@ fn balancing_method_name(endpoint: &EndpointSpec) -> Option<String> {
 fn to_docker_endpoint(service: &Service) -> docker::Endpoint {
     let endpoint = service.endpoint.clone().unwrap_or_default();
     let endpoint_spec = service.spec.as_ref().and_then(|spec| spec.endpoint.clone()).unwrap_or_default();
-    let convert_vip = |vip: &skep_cluster::api::VirtualIp| docker::VirtualIp {
+    let convert_vip = |vip: &skep_cluster_api::VirtualIp| docker::VirtualIp {
         network_id: Some(vip.network_id.clone()),
         addr: Some(vip.address.clone()),
     };
@@ -534,7 +534,7 @@ pub(crate) fn to_docker_task(task: &Task) -> docker_task::Task {
         desired_state => desired_state,
     };
     let port_status = status.port_status.clone().unwrap_or_default();
-    let convert_attachment = |network: &skep_cluster::api::NetworkAttachment| docker_task::NetworkAttachment {
+    let convert_attachment = |network: &skep_cluster_api::NetworkAttachment| docker_task::NetworkAttachment {
         network: Map::from_iter([("ID".to_owned(), json!(network.network_id))]),
         // Omit an empty address, because Prometheus discovers no tasks at all if one has an invalid address.
         addresses: network.address.clone().unless_empty().map(|address| vec![address]),

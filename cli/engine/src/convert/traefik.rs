@@ -1,6 +1,6 @@
 //! Converts a service's spec to what a check of Traefik's labels needs.
 
-use skep_cluster::model::BlobKind;
+use skep_cluster_model::BlobKind;
 use skep_traefik::{Mount, Service};
 
 use crate::docker::service::{PortConfig, ServiceSpec};

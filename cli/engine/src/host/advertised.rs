@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{ResourceUnits, Resources};
+use skep_cluster_api::{ResourceUnits, Resources};
 use skep_common::files::{self, Durability};
 
 use crate::ErrorKind;

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use skep_cluster::problems::Kind;
+use skep_cluster_model::problem_kind::Kind;
 use skep_net::{Finding, Net};
 use skep_runtime::kernel::selinux;
 
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
-use crate::firewall::UNKNOWN_PEER;
+use crate::host::firewall::UNKNOWN_PEER;
 
 /// A command that shows some of the checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

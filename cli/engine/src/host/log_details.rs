@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use skep_cluster::api::GetTaskRequest;
-use skep_cluster::model::Task;
+use skep_cluster_api::GetTaskRequest;
+use skep_cluster_model::Task;
 use skep_runtime::log_attributes;
 use skep_worker::task_container_labels;
 

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{BlobKind, UpdateBlobRequest};
+use skep_cluster_api::{BlobKind, UpdateBlobRequest};
 use skep_image::{AuthError, CredentialFiles, Credentials, Environment, LoginOptions, PullError};
 
 use crate::ErrorKind;

@@ -1,8 +1,7 @@
 //! Information about this host (memory, OS release, cgroup version, hostname), read on each call. Used by `info`,
 //! and for limits given as a share of the host.
 
-pub(crate) use skep_base::host::load_balancer;
-pub use skep_base::host::{hostname, memory_bytes};
+pub use skep_common::procfs::{hostname, memory_total_bytes as memory_bytes};
 
 /// The machine's id (machine-id(5)), if it has one.
 pub(crate) fn machine_id() -> String {

@@ -1,15 +1,14 @@
 //! `GET /system/df`: disk usage of images, containers, volumes and the build cache.
 
-use crate::images::layer_usage::Layers;
-
 use serde::{Deserialize, Serialize};
 
-use crate::containers::ListContainers;
 use crate::docker::container::Summary;
 use crate::docker::usage::DiskUsage;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::ListImages;
+use crate::host::containers::ListContainers;
+use crate::host::images::ListImages;
+use crate::host::images::layer_usage::Layers;
 
 /// A kind of object that uses disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     BackupPolicy, CatalogEntry, CheckReport, ListCatalogResponse, SnapshotRemoval, StartRestoreResponse,
 };
-use skep_cluster::catalog::Selection;
+use skep_cluster_model::catalog::Selection;
 use skep_worker::volume_data;
 pub(crate) use skep_worker::volume_data::run_helper;
 pub use skep_worker::volume_data::{RepositoryFiles, RestoreOptions, Verification, VerifyOptions};

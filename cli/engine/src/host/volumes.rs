@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use skep_base::mount::validate_volume_driver;
 use skep_common::files::directory_size;
 use skep_runtime::config::MountType;
 use skep_runtime::{Subject, Volume};
+use skep_worker::mount::validate_volume_driver;
 use skep_worker::volume_data::{await_kept_volumes, reason_to_keep, reason_to_refuse_removal};
 
 use crate::docker::container::Summary;

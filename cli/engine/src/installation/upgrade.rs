@@ -8,18 +8,18 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
-use skep_cluster::api::{BinaryStatus, QuorumRequest};
-use skep_cluster::executor::Rollback;
+use skep_cluster_api::{BinaryStatus, QuorumRequest};
+use skep_cluster_model::executor::Rollback;
+use skep_common::release::series;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::too_old::RESTART_CONTAINERS;
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::docker::node::Node;
 use crate::error::{Error, Result, chain_of};
-use crate::nodes::ListNodes;
-use crate::release::{Binary, Release};
-use skep_common::release::series;
+use crate::installation::release::{Binary, Release};
+use crate::swarm::membership::too_old::RESTART_CONTAINERS;
+use crate::swarm::nodes::ListNodes;
 
 /// How many nodes are asked for their status at a time, and how long each may take.
 const STATUS_CONCURRENCY: usize = 32;

@@ -1,9 +1,9 @@
 //! Alert targets, silences and settings: `skep alert`.
 
-pub use skep_cluster::api::{
+pub use skep_cluster_api::{
     AlertConfig, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest, UpdateAlertKindRequest,
 };
-use skep_cluster::api::{AlertObjectRequest, GetAlertConfigRequest};
+use skep_cluster_api::{AlertObjectRequest, GetAlertConfigRequest};
 
 use crate::client::Swarm;
 use crate::error::Result;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{
+use skep_cluster_api::{
     Annotations, Blob, CreateBlobRequest, GetBlobRequest, ListBlobsRequest, ListServicesRequest, RemoveBlobRequest,
     RollBackBlobRequest, Service, SetBlobVersionResponse, UpdateBlobRequest,
 };
-pub use skep_cluster::model::BlobKind;
-use skep_cluster::model::blob_references;
+pub use skep_cluster_model::BlobKind;
+use skep_cluster_model::blob_references;
 use skep_common::names::natural_order;
 use skep_worker::TEMPLATE_LOOKUPS;
 

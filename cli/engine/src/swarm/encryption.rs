@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::ProbeCallerRequest;
+use skep_cluster_api::ProbeCallerRequest;
+use skep_common::blocking::try_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -20,7 +20,7 @@ impl Engine {
     /// Checks that this host's kernel can encrypt overlays.
     pub(super) async fn check_encryption_support(&self) -> Result<()> {
         let engine = self.clone();
-        run_blocking(move || Ok(engine.runtime()?.net().check_encryption_support("ingress")?)).await
+        try_blocking(move || Ok(engine.runtime()?.net().check_encryption_support("ingress")?)).await
     }
 }
 

@@ -1,48 +1,39 @@
-//! The client for the swarm's managers, reached through this node's agent, and this node's membership: init, join,
-//! leave.
-//!
-//! Services are in [`crate::services`], nodes in [`crate::nodes`].
+//! What is in the swarm: its settings, nodes, services, stacks, volumes and routes, and this node's [`membership`].
 
-pub mod addresses;
 pub mod alerts;
-pub mod connectivity;
+pub mod blobs;
 mod encryption;
-mod engine_hooks;
-mod join;
-mod lock;
-mod log;
-pub mod metrics;
+pub mod maintenance;
+pub mod membership;
+pub mod nodes;
 pub mod overview;
 pub mod proxy_options;
-pub mod quorum;
 pub mod root;
 pub mod routes;
-pub mod serve;
+pub mod services;
 pub mod settings;
-pub mod snapshot;
-pub mod start;
+pub mod stacks;
 pub mod status;
 pub mod tokens;
-mod too_old;
-pub mod upgrade;
 pub mod usage;
+pub mod usage_history;
+pub mod volumes;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{
-    self, Cluster, ClusterSpec, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
+use skep_cluster_api::{
+    self as api, Cluster, ClusterSpec, InfoRequest, ListNetworksRequest, RotateRoot, UpdateClusterRequest,
 };
+pub use skep_worker::check_installing_agent;
 
-pub use crate::client::Role;
-pub use crate::client::Swarm;
+pub use self::membership::join::Founded;
+pub use self::membership::start::AgentProgram;
+pub use crate::client::{Role, Swarm};
 use crate::convert::routes::merge_proxy_spec;
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
 use crate::docker::network::Network;
 use crate::docker::swarm::{ExternalCa, ProxyConfig};
 use crate::error::{Error, Result};
-pub use join::Founded;
-pub use skep_worker::check_installing_agent;
-pub use start::AgentProgram;
 
 /// The minimum node certificate lifetime, in nanoseconds.
 const CERTIFICATE_NS_MIN: i64 = 3_600_000_000_000;
@@ -142,7 +133,7 @@ impl Swarm {
     /// # Errors
     /// The agent cannot be queried.
     pub async fn info(&self) -> Result<SwarmInfo> {
-        Ok(crate::info::to_docker_swarm_info(&self.client().info(InfoRequest {}).await?))
+        Ok(crate::host::info::to_docker_swarm_info(&self.client().info(InfoRequest {}).await?))
     }
 
     /// The swarm's networks.
@@ -176,7 +167,7 @@ impl Swarm {
             spec.external_cas = root::to_proto_external_cas(requested_cas, None)?;
         }
         if let Some(driver) = &change.log_driver {
-            let driver = crate::services::merge_log_driver(spec.log_driver.as_ref(), driver);
+            let driver = crate::swarm::services::merge_log_driver(spec.log_driver.as_ref(), driver);
             spec.log_driver = settings::parse_default_log_driver(Some(&driver))?;
         }
         spec.proxy = merge_proxy_spec(spec.proxy.take(), change.proxy.as_ref())?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-pub use skep_cluster::api::DrainMode;
-use skep_cluster::api::{
+pub use skep_cluster_api::DrainMode;
+use skep_cluster_api::{
     GetNodeRequest, ListNodesRequest, Node, NodeRole, NodeSpec, RemoveNodeRequest, RootCa, UpdateNodeRequest,
 };
 use skep_common::names::natural_order;
@@ -262,7 +262,7 @@ fn to_docker_node(node: &Node, root_ca: &RootCa) -> docker::Node {
 
 /// The plugins built into every node.
 fn builtin_node_plugins() -> Vec<docker::Plugin> {
-    let plugins_by_kind = crate::info::builtin_plugins();
+    let plugins_by_kind = crate::host::info::builtin_plugins();
     let plugins = ["Log", "Network", "Volume"].into_iter().flat_map(|plugin_kind| {
         let plugin_names =
             plugins_by_kind.get(plugin_kind).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
@@ -294,7 +294,7 @@ fn from_docker_spec(request: &docker::NodeSpec) -> Result<NodeSpec> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::api::ManagerStatus;
+    use skep_cluster_api::ManagerStatus;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use serde::Serialize;
-use skep_cluster::api::{
+use skep_cluster_api::{
     ContainerHealth, Network, Node, NodeState, PortConfig, PublishMode, Service, ServiceSpec, Task, UpdateState,
     WatchSwarmResponse, service_spec,
 };
@@ -15,7 +15,7 @@ use skep_cluster::api::{
 use crate::client::Swarm;
 use crate::convert::enum_names::EnumName;
 use crate::error::{Error, Result};
-use crate::stacks::NAMESPACE;
+use crate::swarm::stacks::NAMESPACE;
 
 /// A full snapshot, or the objects that changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -216,7 +216,7 @@ fn to_node_line(node: &Node) -> NodeLine {
     let status = node.status.clone().unwrap_or_default();
     let manager = node.manager_status.clone().unwrap_or_default();
     let is_unready =
-        status.state() == NodeState::Ready && skep_cluster::model::Node::from(node.clone()).unready_reason().is_some();
+        status.state() == NodeState::Ready && skep_cluster_model::Node::from(node.clone()).unready_reason().is_some();
     NodeLine {
         id: node.id.clone(),
         name: description.hostname,
@@ -290,7 +290,7 @@ fn to_task_line(task: &Task) -> TaskLine {
     let container = task.spec.as_ref().and_then(|spec| spec.container.as_ref());
     let since_ns = if status.applied_at_ns == 0 { status.timestamp_ns } else { status.applied_at_ns };
     let is_crash_loop =
-        task.not_before_ns != 0 && skep_cluster::model::Task::from(task.clone()).crash_loop_until_ns().is_some();
+        task.not_before_ns != 0 && skep_cluster_model::Task::from(task.clone()).crash_loop_until_ns().is_some();
     TaskLine {
         id: task.id.clone(),
         service: task.service_id.clone(),
@@ -340,7 +340,7 @@ fn to_network_line(network: &Network) -> NetworkLine {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::api::{
+    use skep_cluster_api::{
         Annotations, Autoscale, AutoscaleStatus, ContainerSpec, ReplicatedService, TaskSpec, TaskState, TaskStatus,
     };
 

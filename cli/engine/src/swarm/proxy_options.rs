@@ -1,9 +1,9 @@
 //! Swarm-wide options of the HTTP proxy: trusted proxies in front of it, ACME DNS-01 challenges, and ACME external account binding.
 
 use serde_json::{Value, json};
-use skep_cluster::api::GetProxyOptionsRequest;
-pub use skep_cluster::api::{ProxyOptionList, ProxyOptions, ProxyOptionsChange};
-pub use skep_cluster::executor::is_staging_directory;
+use skep_cluster_api::GetProxyOptionsRequest;
+pub use skep_cluster_api::{ProxyOptionList, ProxyOptions, ProxyOptionsChange};
+pub use skep_cluster_model::executor::is_staging_directory;
 
 use crate::client::Swarm;
 use crate::error::Result;

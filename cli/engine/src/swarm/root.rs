@@ -1,17 +1,16 @@
 //! The swarm's root CA: inspection, live rotation and external CAs.
 
-use crate::convert::ca::CFSSL;
-use crate::convert::ca::to_docker_tls_info;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_cluster::api::{self, ExternalCaProtocol, ListNodesRequest, Node, NodeState, RootCa, RotateRoot};
+use skep_cluster_api::{self as api, ExternalCaProtocol, ListNodesRequest, Node, NodeState, RootCa, RotateRoot};
 use skep_image::Digest;
 use tokio::time::Instant;
 
 use super::{CredentialRotation, check_certificate_expiry};
 use crate::ErrorKind;
 use crate::client::Swarm;
+use crate::convert::ca::{CFSSL, to_docker_tls_info};
 use crate::docker::node::{self as docker, TlsInfo};
 use crate::docker::swarm::ExternalCa;
 use crate::error::{Error, Result};
@@ -212,8 +211,7 @@ impl Swarm {
 
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::NodeAuthority;
-    use skep_cluster::api::{NodeStatus, RootRotation};
+    use skep_cluster_api::{NodeAuthority, NodeStatus, RootRotation};
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::{
-    self, Cluster, ClusterSpec, LogDriver, RotateRoot, ServiceSpec, TaskSpec, UpdateClusterRequest,
+use skep_cluster_api::{
+    self as api, Cluster, ClusterSpec, LogDriver, RotateRoot, ServiceSpec, TaskSpec, UpdateClusterRequest,
 };
 
 use super::{PlacementStrategy, check_certificate_expiry, proxy_options, root};
@@ -12,12 +12,11 @@ use crate::client::Swarm;
 use crate::convert::routes::{merge_proxy_spec, to_docker_proxy_config};
 use crate::docker::info::SwarmInfo;
 use crate::docker::mount::Driver;
-use crate::docker::reject_unknown_fields;
 use crate::docker::service::Version;
-use crate::docker::swarm::{self as docker};
+use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::services;
+use crate::swarm::services;
 use crate::time::{rfc3339, timestamp};
 
 /// How long `info` waits for the swarm's settings.
@@ -273,7 +272,7 @@ pub(super) fn set_default_volume_affinity(spec: &mut ClusterSpec, is_on: Option<
 #[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
-    use skep_cluster::api::PlacementStrategy;
+    use skep_cluster_api::PlacementStrategy;
 
     use super::*;
 

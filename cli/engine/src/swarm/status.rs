@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
-use skep_cluster::api::GetStatusRequest;
-pub use skep_cluster::api::{GetStatusResponse, Problem, ServiceSummary};
-pub use skep_cluster::problems::Kind;
-use skep_cluster::problems::{merge, no_leader};
+use skep_cluster_api::GetStatusRequest;
+pub use skep_cluster_api::{GetStatusResponse, Problem, ServiceSummary};
+use skep_cluster_manager::status::problems::{merge, no_leader};
+pub use skep_cluster_model::problem_kind::Kind;
 use skep_common::human::ellipsis;
 use tokio::time::timeout;
 
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::services::logs::{FoundLog, LogTarget, SearchLogs, ServiceLog};
+use crate::swarm::services::logs::{FoundLog, LogTarget, SearchLogs, ServiceLog};
 
 /// How long [`Engine::list_problems`] keeps polling while no problem matches the filter and the leader still has checks pending.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(12);

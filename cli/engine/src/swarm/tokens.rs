@@ -1,6 +1,6 @@
 //! Join tokens with an expiry time or a use count, in addition to the worker and manager tokens that every swarm has.
 
-use skep_cluster::api::{CreateJoinTokenRequest, LimitedToken, NodeRole, RemoveJoinTokenRequest};
+use skep_cluster_api::{CreateJoinTokenRequest, LimitedToken, NodeRole, RemoveJoinTokenRequest};
 
 use super::JoinInfo;
 use crate::client::{Role, Swarm};

@@ -3,8 +3,8 @@
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
-use skep_cluster::client::{Answers, Client};
+use skep_cluster_api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
+use skep_cluster_transport::client::{Answers, Client};
 
 use crate::client::Swarm;
 use crate::error::Result;

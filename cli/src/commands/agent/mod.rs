@@ -16,8 +16,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use skep_common::{duration, waiting};
 use skep_engine::agent::{WATCHDOG_TIMEOUT, liveness};
-use skep_engine::maintenance::ImageGcPolicy;
-use skep_engine::swarm::serve::{AgentExit, AgentOptions};
+use skep_engine::swarm::maintenance::ImageGcPolicy;
+use skep_engine::swarm::membership::serve::{AgentExit, AgentOptions};
 use skep_image::PullOptions;
 
 use self::systemd::Systemd;
@@ -81,7 +81,7 @@ pub(super) fn run_agent<L>(node: &Node, args: &Agent, log_flush_guard: L) -> Res
         systemd_notifier.stop_watchdog();
     }
     drop(log_flush_guard);
-    let binary_path = skep_engine::release::installed_binary(&binary_path);
+    let binary_path = skep_engine::installation::release::installed_binary(&binary_path);
     match exit_reason {
         AgentExit::Stopped => Ok(0),
         // `exec` keeps the process ID, so this works with and without a service manager.

@@ -1,7 +1,7 @@
 //! `skep backup check` and `prune`.
 
 use anyhow::{Result, ensure};
-use skep_engine::swarm_volumes::{
+use skep_engine::swarm::volumes::{
     BackupPolicy, CheckReport, StartCheckRequest, StartOperationRequest, VolumeOperationKind,
 };
 

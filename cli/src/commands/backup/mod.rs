@@ -8,8 +8,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use serde_json::json;
-use skep_engine::swarm_volumes::{BackupPolicy, BackupRetention, BackupTarget};
-use skep_engine::volume_data::RepositoryFiles;
+use skep_engine::host::volume_data::RepositoryFiles;
+use skep_engine::swarm::volumes::{BackupPolicy, BackupRetention, BackupTarget};
 
 use crate::args::backup::{Command, Output, Repository, Resume, Retention, Target, TargetSettings};
 use crate::args::volume::OperationFlags;

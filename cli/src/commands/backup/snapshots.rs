@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
-use skep_engine::swarm_volumes::{CatalogEntry, SnapshotRemoval, SnapshotSummary};
+use skep_engine::swarm::volumes::{CatalogEntry, SnapshotRemoval, SnapshotSummary};
 
 use super::repository_files;
 use crate::args::backup::{List as ListFlags, Remove};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use skep_engine::images::{PlatformChoice, PullPolicy};
-use skep_engine::swarm_volumes::{RestoreItem, StartVerificationRequest};
-use skep_engine::volume_data::{RepositoryFiles, VerifyOptions};
+use skep_engine::host::images::{PlatformChoice, PullPolicy};
+use skep_engine::host::volume_data::{RepositoryFiles, VerifyOptions};
+use skep_engine::swarm::volumes::{RestoreItem, StartVerificationRequest};
 
 use super::local_repository;
 use super::snapshots::describe_snapshot;

@@ -6,14 +6,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use skep_engine::blobs::{BlobKind, ListBlobs};
-use skep_engine::containers::ListContainers;
 use skep_engine::filters::Filters;
-use skep_engine::images::ListImages;
-use skep_engine::networks::ListNetworks;
-use skep_engine::nodes::ListNodes;
-use skep_engine::services::ListServices;
+use skep_engine::host::containers::ListContainers;
+use skep_engine::host::images::ListImages;
+use skep_engine::host::networks::ListNetworks;
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::blobs::{BlobKind, ListBlobs};
+use skep_engine::swarm::nodes::ListNodes;
+use skep_engine::swarm::services::ListServices;
 use skep_runtime::rootless::Presence;
 
 use super::typed::Kind;

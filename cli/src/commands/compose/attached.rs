@@ -7,7 +7,7 @@ use futures::future::{self, FutureExt};
 use skep_compose::Project;
 use skep_compose::model::Condition;
 use skep_engine::Engine;
-use skep_engine::compose::{Member, Start};
+use skep_engine::host::compose::{Member, Start};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 

@@ -7,8 +7,8 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use skep_client::images::{self, BuiltIds, build_context_path};
 use skep_compose::model::{self, Service};
 use skep_compose::{ImagePolicy, Project, Warning};
-use skep_engine::compose::service_image_name;
-use skep_engine::images::{PlatformChoice, PullPolicy};
+use skep_engine::host::compose::service_image_name;
+use skep_engine::host::images::{PlatformChoice, PullPolicy};
 use skep_image::{ImageId, Platform, Reference};
 use tempfile::NamedTempFile;
 

@@ -3,9 +3,9 @@
 use anyhow::{Result, bail};
 use skep_compose::Project;
 use skep_compose::model::Service;
-use skep_engine::compose::{Down, Member, ProgressEvent, project_from_containers, service_image_name};
-use skep_engine::containers::RemoveContainer;
-use skep_engine::streams::WaitCondition;
+use skep_engine::host::compose::{Down, Member, ProgressEvent, project_from_containers, service_image_name};
+use skep_engine::host::containers::RemoveContainer;
+use skep_engine::host::streams::WaitCondition;
 
 use super::style::print_progress;
 use super::{list_service_containers, project, up};
@@ -188,7 +188,8 @@ pub(super) fn remove_stopped_containers(node: &Node, flags: &ProjectFlags, args:
         let mut exit_code = 0;
         for member in &containers {
             match node.engine().remove_member(&project, member, options, &print_progress).await {
-                Err(skep_engine::Error::Runtime(skep_runtime::Error::RemoveRunning(name))) => {
+                Err(error) if matches!(error.downcast_ref(), Some(skep_runtime::Error::RemoveRunning(_))) => {
+                    let name = member.name();
                     eprintln!(
                         "Error: container {name} has started or is being restarted: stop it before you remove it"
                     );

@@ -7,12 +7,12 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_engine::ErrorKind;
-use skep_engine::compose::{CONFIG_FILES, Member, PROJECT};
-use skep_engine::containers::ListContainers;
 use skep_engine::docker::NEVER_SECONDS;
 use skep_engine::docker::container::{Port as Published, Summary, Top};
 use skep_engine::docker::image::Image;
-use skep_engine::images::PlatformChoice;
+use skep_engine::host::compose::{CONFIG_FILES, Member, PROJECT};
+use skep_engine::host::containers::ListContainers;
+use skep_engine::host::images::PlatformChoice;
 
 use super::{find_running_container, list_service_containers, project};
 use crate::args::compose::{Images, List as ListFlags, Port, ProjectFlags, Projects, STATUSES};

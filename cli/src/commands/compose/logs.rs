@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::{self, BoxStream, SelectAll};
 use jiff::Timestamp;
 use skep_compose::Project;
-use skep_engine::compose::Member;
+use skep_engine::host::compose::Member;
 use skep_engine::time::parse_time_arg;
 use skep_engine::{Engine, ErrorKind};
 use skep_runtime::{LogEntry, LogOptions};

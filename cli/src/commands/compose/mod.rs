@@ -16,7 +16,7 @@ use std::slice;
 
 use anyhow::{Context, Result, anyhow, bail};
 use skep_compose::{LocalProject, Project};
-use skep_engine::compose::{Member, service_config_hash, service_image_name};
+use skep_engine::host::compose::{Member, service_config_hash, service_image_name};
 
 use crate::args::compose::{Command, Compose, Config, Copy, ProjectFlags, Up};
 use crate::args::container::Copy as OfContainer;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use skep_compose::{Config, Environment, Loaded, LocalProject, Project, is_valid_project_name};
-use skep_engine::compose::{CONFIG_FILES, Member, WORKING_DIRECTORY, project_from_containers};
+use skep_engine::host::compose::{CONFIG_FILES, Member, WORKING_DIRECTORY, project_from_containers};
 
 use crate::args::compose::ProjectFlags;
 use crate::args::stack::FileFlags;

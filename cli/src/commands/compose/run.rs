@@ -6,11 +6,11 @@ use anyhow::{Error, Result, anyhow, bail};
 use skep_common::mount_point::same_place;
 use skep_common::{names, shell_words};
 use skep_compose::Project;
-use skep_engine::compose::Up;
-use skep_engine::containers::CreateContainer;
-use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
 use skep_engine::docker::create::{HostConfig, RestartPolicy};
-use skep_engine::services::edit::dedup_env;
+use skep_engine::host::compose::Up;
+use skep_engine::host::containers::CreateContainer;
+use skep_engine::host::containers::mounts::{format_as_bind_string, to_docker};
+use skep_engine::swarm::services::edit::dedup_env;
 use skep_runtime::Attach;
 
 use super::find_running_container;

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 use std::sync::OnceLock;
 
-use skep_engine::compose::ProgressEvent;
+use skep_engine::host::compose::ProgressEvent;
 
 use crate::args::compose::{Command, Compose};
 

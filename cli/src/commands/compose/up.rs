@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use skep_compose::Project;
-use skep_engine::compose::{AnonymousVolumes, Member, Recreate, Start, Up, Wait};
+use skep_engine::host::compose::{AnonymousVolumes, Member, Recreate, Start, Up, Wait};
 
 use super::attached::run_attached;
 use super::images::{self, ImageOptions};

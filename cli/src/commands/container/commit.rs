@@ -1,7 +1,7 @@
 //! `commit`: creates an image from a container's changes.
 
 use anyhow::{Result, bail};
-use skep_engine::images::CommitContainer;
+use skep_engine::host::images::CommitContainer;
 
 use crate::args::container::Commit;
 use crate::context::Node;

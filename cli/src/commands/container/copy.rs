@@ -6,7 +6,7 @@ use std::thread;
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::human;
-use skep_engine::images::{decompress_verified_archive, require_complete_archive};
+use skep_engine::host::images::{decompress_verified_archive, require_complete_archive};
 use skep_runtime::{Error, Owner, Placement, archive_pipe, pack_host_path, unpack_to_host_path};
 
 use crate::args::container::{Copy, CopyFlags};

@@ -4,6 +4,7 @@ use std::io::{self, BufWriter, ErrorKind, Write};
 
 use anyhow::Result;
 use skep_engine::Error;
+use skep_engine::error::PipeError;
 
 use crate::args::container::Diff;
 use crate::context::Node;
@@ -20,14 +21,18 @@ pub(crate) fn print_filesystem_changes(node: &Node, args: &Diff) -> Result<i32> 
         };
         writeln!(out, "{change_letter} {}", printable::line(&change.path))
     });
-    let result = result.and_then(|()| out.flush().map_err(Error::Pipe));
+    let result = result.and_then(|()| out.flush().map_err(Error::pipe));
     match result {
-        // A closed pipe is not an error.
-        Err(Error::Pipe(source) | Error::Runtime(skep_runtime::Error::Copy { source, .. }))
-            if source.kind() == ErrorKind::BrokenPipe =>
-        {
-            Ok(0)
-        }
+        Err(error) if is_closed_pipe(&error) => Ok(0),
         result => Ok(result.map(|()| 0)?),
+    }
+}
+
+fn is_closed_pipe(error: &Error) -> bool {
+    match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(PipeError(source)), _) | (_, Some(skep_runtime::Error::Copy { source, .. })) => {
+            source.kind() == ErrorKind::BrokenPipe
+        }
+        _ => false,
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use skep_common::signal;
 use skep_engine::ErrorKind;
-use skep_engine::containers::RemoveContainer;
+use skep_engine::host::containers::RemoveContainer;
 use skep_runtime::{Attach, StopOptions};
 
 use super::run::release_swarm_leases;

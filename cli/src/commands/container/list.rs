@@ -3,8 +3,8 @@
 use anyhow::Result;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_engine::containers::ListContainers;
 use skep_engine::docker::container::{MountPoint, Port, Summary};
+use skep_engine::host::containers::ListContainers;
 use skep_image::Platform;
 
 use crate::args::container::List as Flags;

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use anyhow::{Result, bail};
 use jiff::Timestamp;
-use skep_engine::log_details::{escaped, prefix};
+use skep_engine::host::log_details::{escaped, prefix};
 use skep_engine::time::parse_time_arg;
 use skep_runtime::{LogOptions, LogStream};
 

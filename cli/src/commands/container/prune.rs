@@ -1,8 +1,8 @@
 //! `container prune`, and the confirmation prompt and report shared by all `prune` commands.
 
 use anyhow::Result;
-use skep_engine::containers::PruneContainers;
-use skep_engine::maintenance::PruneSelection;
+use skep_engine::host::containers::PruneContainers;
+use skep_engine::swarm::maintenance::PruneSelection;
 
 use crate::args::Prune;
 use crate::commands::all_nodes;

@@ -4,14 +4,14 @@ use anyhow::{Context, Result, anyhow, bail};
 use skep_common::HealthCheck;
 use skep_common::mount_point::normalised;
 use skep_common::names::is_cdi_device;
-use skep_engine::containers::CreateContainer;
-use skep_engine::containers::mounts::{format_as_bind_string, to_docker};
 use skep_engine::docker::create::{
     Config, CreateRequest, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig,
     LogConfig, NetworkingConfig, PortBinding, Resources,
 };
 use skep_engine::docker::mount::Mount;
 use skep_engine::docker::{Empty, Maybe, Named};
+use skep_engine::host::containers::CreateContainer;
+use skep_engine::host::containers::mounts::{format_as_bind_string, to_docker};
 use skep_runtime::Attach;
 
 use crate::args::container::{ContainerFlags, CpuFlags, MemoryFlags};

@@ -4,9 +4,9 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail};
-use skep_engine::containers::leases::Lease;
-use skep_engine::containers::{CreateContainer, NewContainer};
-use skep_engine::images::{PlatformChoice, PullPolicy};
+use skep_engine::host::containers::leases::Lease;
+use skep_engine::host::containers::{CreateContainer, NewContainer};
+use skep_engine::host::images::{PlatformChoice, PullPolicy};
 use skep_image::Reference;
 use skep_runtime::Attach;
 

@@ -1,8 +1,8 @@
 //! `update`: changes the resource limits and restart policy of containers.
 
 use anyhow::{Result, anyhow, bail};
-use skep_engine::containers::UpdateContainer;
 use skep_engine::docker::create::{Resources, UpdateRequest};
+use skep_engine::host::containers::UpdateContainer;
 
 use super::request::cpu_and_memory_limits;
 use crate::args::container::Update as Flags;

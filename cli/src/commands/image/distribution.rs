@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use skep_engine::images::Distribution;
+use skep_engine::host::images::Distribution;
 
 use crate::args::image::Distribution as Flags;
 use crate::context::{self, Node};

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_engine::docker::NEVER_SECONDS;
 use skep_engine::docker::image::HistoryItem;
-use skep_engine::images::PlatformChoice;
+use skep_engine::host::images::PlatformChoice;
 
 use crate::args::image::History;
 use crate::context::Node;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use skep_engine::images::{ImportImage, PlatformChoice};
+use skep_engine::host::images::{ImportImage, PlatformChoice};
 use skep_image::{NoProgress, RegistrySettings};
 
 use crate::args::image::Import;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::Value;
-use skep_engine::images::PlatformChoice;
+use skep_engine::host::images::PlatformChoice;
 
 use crate::args::image::Inspect;
 use crate::commands::inspect::print_objects;

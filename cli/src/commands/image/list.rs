@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_engine::docker::NEVER_SECONDS;
 use skep_engine::docker::image::Summary;
-use skep_engine::images::ListImages;
+use skep_engine::host::images::ListImages;
 
 use crate::args::image::List as Flags;
 use crate::context::Node;

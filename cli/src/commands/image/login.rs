@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use skep_common::input::{self, FILE_BYTES_MAX};
 use skep_engine::ErrorKind;
-use skep_engine::logins::{self, Login as Request};
+use skep_engine::host::logins::{self, Login as Request};
 
 use crate::args::image::{Login, Logout};
 use crate::context::{self, Node};

@@ -1,7 +1,7 @@
 //! `pull`, and the pull that `run` makes when the image is missing.
 
 use anyhow::{Result, bail};
-use skep_engine::images::{PlatformChoice, words};
+use skep_engine::host::images::{PlatformChoice, words};
 use skep_image::{NoProgress, Progress, Pulled, Reference};
 
 use crate::args::image::Pull;
@@ -60,7 +60,7 @@ fn pull_all_tags(node: &Node, args: &Pull, platform: &PlatformChoice) -> Result<
 
 /// Whether a pull failed because the tag is not an image. Signatures and similar artifacts have tags too.
 fn is_not_an_image(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::Error::is_no_image)
+    error.downcast_ref::<skep_engine::Error>().is_some_and(skep_engine::host::images::is_no_image)
 }
 
 /// Pulls one image, showing progress on stdout.

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 
 use anyhow::{Result, bail};
-use skep_engine::images::{PlatformChoice, words};
+use skep_engine::host::images::{PlatformChoice, words};
 use skep_image::{NoProgress, Progress, PullOptions, Pushed, Reference};
 
 use crate::args::image::Push;

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use skep_engine::docker::image::Deleted;
-use skep_engine::images::{PlatformChoice, PruneImages};
-use skep_engine::maintenance::PruneSelection;
+use skep_engine::host::images::{PlatformChoice, PruneImages};
+use skep_engine::swarm::maintenance::PruneSelection;
 use skep_image::Reference;
 
 use super::require_single_platform;

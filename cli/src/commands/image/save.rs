@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use skep_engine::images::{LoadImages, SaveImages, words};
+use skep_engine::host::images::{LoadImages, SaveImages, words};
 use skep_image::{LayoutDirectory, NoProgress, Progress};
 
 use super::require_single_platform;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
-use skep_engine::images::SearchImages;
+use skep_engine::host::images::SearchImages;
 
 use crate::args::image::Search;
 use crate::context::{self, Node};

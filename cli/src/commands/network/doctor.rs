@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use serde_json::{Value, json};
-use skep_engine::networks::Examined;
+use skep_engine::host::networks::Examined;
 use skep_net::Finding;
 
 use crate::args::network::Doctor;
@@ -41,7 +41,7 @@ fn add_agent_findings(node: &Node, report: Result<Examined>) -> Result<Examined>
             findings.push(Finding::new(format!("cannot examine this host: {error:#}"), "fix the above first"))
         }
     }
-    Ok(Examined { node: skep_engine::host::hostname(), findings })
+    Ok(Examined { node: skep_engine::host::properties::hostname(), findings })
 }
 
 /// `system check`: exits with 1 if a problem was found.

@@ -4,7 +4,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 use skep_engine::docker;
 use skep_engine::docker::network::Network;
-use skep_engine::networks::{ListNetworks, ListedNetworks};
+use skep_engine::host::networks::{ListNetworks, ListedNetworks};
 
 use crate::args::network::List as Flags;
 use crate::context::{self, Node};

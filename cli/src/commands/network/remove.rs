@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use skep_engine::ErrorKind;
-use skep_engine::maintenance::PruneSelection;
-use skep_engine::networks::PruneNetworks;
+use skep_engine::host::networks::PruneNetworks;
+use skep_engine::swarm::maintenance::PruneSelection;
 
 use crate::args::Prune;
 use crate::args::network::Remove;

@@ -8,8 +8,8 @@ use std::process::{Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use skep_engine::docker::node::Node as Member;
-use skep_engine::nodes::ListNodes;
-use skep_engine::release::{Binary, RELEASE_KEY_PATH, Release, ReleaseKey};
+use skep_engine::installation::release::{Binary, RELEASE_KEY_PATH, Release, ReleaseKey};
+use skep_engine::swarm::nodes::ListNodes;
 use skep_engine::swarm::tokens::TokenLimits;
 use skep_engine::swarm::{JoinInfo, Role};
 

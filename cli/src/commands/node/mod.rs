@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use skep_common::duration::positive_duration;
 use skep_engine::docker;
 use skep_engine::docker::node::Node as SwarmNode;
-use skep_engine::nodes::{DrainMode, ListNodes, NodeChange};
-use skep_engine::services::tasks::ListTasks;
 use skep_engine::swarm::Role;
+use skep_engine::swarm::nodes::{DrainMode, ListNodes, NodeChange};
 use skep_engine::swarm::root::tls_status;
+use skep_engine::swarm::services::tasks::ListTasks;
 
 use super::service::tasks::{self, capitalize};
 use super::{events, top};

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use skep_common::signal;
-use skep_engine::containers::processes::to_ps_ef_table;
+use skep_engine::host::containers::processes::to_ps_ef_table;
 use skep_runtime::oci::{self, Containers, Status};
 
 use super::container::top::format_process_table;

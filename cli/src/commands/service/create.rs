@@ -1,7 +1,7 @@
 //! `service create`.
 
 use anyhow::Result;
-use skep_engine::services;
+use skep_engine::swarm::services;
 
 use super::{converge, image_pinning_options, spec};
 use crate::args::service::Create;

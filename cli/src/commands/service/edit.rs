@@ -1,10 +1,10 @@
 //! The `--…-add` and `--…-rm` flags of `service update`.
 
 use anyhow::{Result, anyhow};
-use skep_engine::containers::mounts::to_docker;
 use skep_engine::docker::service::{PortConfig, ServiceSpec};
+use skep_engine::host::containers::mounts::to_docker;
 use skep_engine::mount::relabel;
-use skep_engine::services::edit::{Change, Edit, Host};
+use skep_engine::swarm::services::edit::{Change, Edit, Host};
 
 use super::spec;
 use crate::args::service::Ports;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::Value;
 use skep_engine::docker::service::Service;
-use skep_engine::services::insert_defaults;
+use skep_engine::swarm::services::insert_defaults;
 
 use super::{find_service, pretty};
 use crate::args::service::Inspect;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 use skep_engine::docker::service::{PortConfig, Service};
-use skep_engine::services::ListServices;
+use skep_engine::swarm::services::ListServices;
 
 use super::image;
 use crate::args::ListFlags;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use futures::StreamExt;
 use jiff::Timestamp;
-use skep_engine::log_details;
-use skep_engine::services::logs::{FoundLog, LogOrigin, LogTarget, SearchLogs, ServiceLog, ServiceLogLine};
+use skep_engine::host::log_details;
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::logs::{FoundLog, LogOrigin, LogTarget, SearchLogs, ServiceLog, ServiceLogLine};
 use skep_engine::time::parse_time_arg;
 
 use crate::args::service::{LogFlags, Logs};

@@ -24,9 +24,9 @@ pub(crate) mod update;
 use anyhow::{Result, anyhow};
 use skep_engine::ErrorKind;
 use skep_engine::docker::service::Service;
-use skep_engine::services::Step;
-use skep_engine::services::image::Pinning;
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::Step;
+use skep_engine::swarm::services::image::Pinning;
 
 use crate::args::service::{Command, Common};
 use crate::commands::{events, top};

@@ -12,7 +12,7 @@ use skep_engine::docker::service::{
     Amounts, ConflictingPort, ContainerSpec, Dependency, FileReference, Mode, PortConfig, Ratio, ResourceRequirements,
     RestartPolicy, Schedule, Service, TaskSpec, UpdateConfig, VolumeBackup,
 };
-use skep_engine::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
+use skep_engine::swarm::services::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 use crate::format::human;
 use crate::parse::placement::{format_generic_resources, format_placement_preference};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use skep_common::duration::positive_duration;
-use skep_engine::services::one_off::{OneOffOptions, VolumeAccess};
+use skep_engine::swarm::services::one_off::{OneOffOptions, VolumeAccess};
 
 use super::session;
 use crate::args::service_run::{Run, Volumes};
@@ -39,8 +39,8 @@ pub(crate) fn run_one_off_task(node: &Node, args: &Run) -> Result<i32> {
         eprintln!("WARNING: the swarm will remove the task later: {}", failure::format_error_chain(&error));
     }
     session_result.map(exec::exec_exit_code).map_err(|error| {
-        let code = match error.downcast_ref() {
-            Some(skep_engine::Error::InTask { exit_code: code @ (126 | 127), .. }) => *code,
+        let code = match error.downcast_ref().map(skep_engine::Error::exit_code) {
+            Some(code @ (126 | 127)) => code,
             _ => OWN_FAILURE,
         };
         Failure { message: format!("Error: {}", failure::format_error_chain(&error)), code }.into()

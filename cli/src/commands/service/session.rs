@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use skep_common::blocking::run_blocking;
-use skep_engine::services::tunnels::TaskSession;
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::tunnels::TaskSession;
 
 use crate::context::{self, Node};
 use crate::terminal::{self, End, Options, Signals};

@@ -3,7 +3,6 @@
 
 use anyhow::{Result, anyhow, bail};
 use skep_common::names::capabilities;
-use skep_engine::containers::mounts::to_docker;
 use skep_engine::docker::mount::Driver;
 use skep_engine::docker::service::{
     Amounts, Autoscale, ContainerSpec, DiscreteResource, DnsConfig, EndpointSpec, GenericResource, Mode,
@@ -11,6 +10,7 @@ use skep_engine::docker::service::{
     Schedule, ServiceSpec, TaskSpec, Ulimit, UpdateConfig,
 };
 use skep_engine::docker::{Empty, create};
+use skep_engine::host::containers::mounts::to_docker;
 use skep_engine::mount::relabel;
 
 use crate::args::service::{Common, Create, RollbackFlags, UpdateFlags};
@@ -269,7 +269,7 @@ pub(crate) fn to_service_ulimit(limit: &create::Ulimit) -> Ulimit {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests {
-    use skep_engine::services;
+    use skep_engine::swarm::services;
 
     use super::*;
     use crate::args::{Command, service, usage};

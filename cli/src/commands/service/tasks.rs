@@ -7,7 +7,7 @@ use skep_common::duration::{self, SECOND_NS};
 use skep_common::names::natural_order;
 use skep_engine::docker;
 use skep_engine::docker::task::{Task, TaskStatus};
-use skep_engine::services::tasks::{ListTasks, ListedTask};
+use skep_engine::swarm::services::tasks::{ListTasks, ListedTask};
 
 use super::{find_service, image, list};
 use crate::args::TaskListFlags;

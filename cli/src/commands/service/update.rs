@@ -1,8 +1,8 @@
 //! `service update`, `service rollback`, `service promote` and `service abort`.
 
 use anyhow::{Result, bail};
-use skep_engine::services::Step;
-use skep_engine::services::image::Pinning;
+use skep_engine::swarm::services::Step;
+use skep_engine::swarm::services::image::Pinning;
 
 use super::{converge, edit, image_pinning_options};
 use crate::args::service::Rollback;

@@ -7,7 +7,7 @@ use std::thread;
 use anyhow::{Context, Result};
 use skep_client::images::{self, Source};
 use skep_compose::Project;
-use skep_engine::stacks::BuiltImage;
+use skep_engine::swarm::stacks::BuiltImage;
 
 use crate::context::{self, Node};
 use crate::remote;

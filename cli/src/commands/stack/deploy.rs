@@ -6,10 +6,10 @@ use anyhow::{Context as _, Result, bail};
 use nix::unistd::getuid;
 use skep_compose::Project;
 use skep_engine::ErrorKind;
-use skep_engine::stacks::{
+use skep_engine::swarm::Swarm;
+use skep_engine::swarm::stacks::{
     self, DeployStack, Plan, Prepared, ReleaseOptions, ResolveImage, StartedRelease, StepNotice,
 };
-use skep_engine::swarm::Swarm;
 use skep_image::PullOptions;
 
 use super::{build, load_stack_project, plan, refused, wait};

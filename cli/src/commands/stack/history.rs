@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_engine::stacks::{
+use skep_engine::swarm::stacks::{
     DeployStack, Release, ReleaseAction, ReleaseOptions, RollBackStack, describe_release_failures, release_state_name,
 };
 use skep_engine::time::timestamp;

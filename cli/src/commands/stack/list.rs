@@ -3,9 +3,9 @@
 use anyhow::{Result, bail};
 use serde_json::json;
 use skep_common::names::natural_order;
-use skep_engine::services::ListServices;
-use skep_engine::services::tasks::ListTasks;
-use skep_engine::stacks::{self, NAMESPACE};
+use skep_engine::swarm::services::ListServices;
+use skep_engine::swarm::services::tasks::ListTasks;
+use skep_engine::swarm::stacks::{self, NAMESPACE};
 
 use crate::args::stack::{List as Flags, Services, Tasks};
 use crate::commands::service;

@@ -11,7 +11,7 @@ mod wait;
 
 use anyhow::Result;
 use skep_compose::Project;
-use skep_engine::services::logs::LogTarget;
+use skep_engine::swarm::services::logs::LogTarget;
 
 use crate::args::stack::{Command, Config, FileFlags};
 use crate::commands::compose::project;
@@ -41,7 +41,7 @@ pub(crate) fn dispatch(node: &Node, command: Command) -> Result<i32> {
 fn print_stack_config(args: &Config) -> Result<i32> {
     let config = project::stack_config(&args.files, args.skip_interpolation)?;
     if let Some(project) = config.project() {
-        skep_engine::stacks::validate_routes(project)?;
+        skep_engine::swarm::stacks::validate_routes(project)?;
     }
     output::print_verbatim(&config.to_yaml().map_err(anyhow::Error::new)?)?;
     Ok(0)

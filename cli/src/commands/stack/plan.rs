@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use anyhow::Result;
 use serde_json::Value;
 use skep_common::files::{Durability, replace};
-use skep_engine::stacks::{Action, Change, Plan, Step};
+use skep_engine::swarm::stacks::{Action, Change, Plan, Step};
 
 use super::{deploy, load_stack_project};
 use crate::args::stack::Plan as Flags;

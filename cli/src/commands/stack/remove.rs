@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 use skep_common::duration::positive_duration;
-use skep_engine::stacks::{self, StackVolume, StackVolumes};
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::stacks::{self, StackVolume, StackVolumes};
 
 use super::deploy::print_progress;
 use crate::args::stack::Remove;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use skep_engine::services::ListServices;
-use skep_engine::services::progress::{ServiceCheck, ServiceOutcome};
-use skep_engine::stacks::{
+use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::ListServices;
+use skep_engine::swarm::services::progress::{ServiceCheck, ServiceOutcome};
+use skep_engine::swarm::stacks::{
     Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseState, StartedRelease,
     stack_filters,
 };
-use skep_engine::swarm::Swarm;
 use tokio::time::{Instant, sleep};
 
 use crate::commands::service::converge::{
@@ -327,7 +327,7 @@ fn describe_aftermath(release: &Release) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::stacks::ReleaseFailure;
+    use skep_engine::swarm::stacks::ReleaseFailure;
 
     use super::*;
 

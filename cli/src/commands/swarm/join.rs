@@ -9,7 +9,7 @@ use skep_common::duration::positive_duration;
 use skep_common::input;
 use skep_engine::ErrorKind;
 use skep_engine::docker::swarm::JoinRequest;
-use skep_engine::swarm::connectivity::JOIN_CHECK_TIMEOUT;
+use skep_engine::swarm::membership::connectivity::JOIN_CHECK_TIMEOUT;
 use skep_net::Finding;
 
 use super::agent_launch_settings;

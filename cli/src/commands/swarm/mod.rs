@@ -14,7 +14,7 @@ use skep_engine::docker::mount::Driver;
 use skep_engine::docker::swarm::{
     CaConfig, Dispatcher, ExternalCa, InitRequest, Orchestration, Raft, SwarmSpec, TaskDefaults,
 };
-use skep_engine::swarm::start::AgentProgram;
+use skep_engine::swarm::membership::start::AgentProgram;
 use skep_engine::swarm::{Founded, PlacementStrategy, SwarmChange};
 
 use crate::args::swarm::{Command, Init, Leave, Settings, Update};

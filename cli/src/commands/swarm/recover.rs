@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use skep_engine::docker::swarm::InitRequest;
 use skep_engine::swarm::Role;
-use skep_engine::swarm::quorum::{Entry, Manager, Quorum};
+use skep_engine::swarm::membership::quorum::{Entry, Manager, Quorum};
 
 use super::{agent_launch_settings, format_join_instructions};
 use crate::args::swarm::Recover;

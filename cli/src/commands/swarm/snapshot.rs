@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use skep_engine::swarm::snapshot::{self, Restore};
+use skep_engine::swarm::membership::snapshot::{self, Restore};
 
 use super::{agent_launch_settings, print_init_result};
 use crate::args::backup::SnapshotFetch;

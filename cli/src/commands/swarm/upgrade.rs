@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use skep_common::files::FileLock;
-use skep_engine::release::{Release, ReleaseKey};
+use skep_engine::installation::release::{Release, ReleaseKey};
+use skep_engine::installation::upgrade::{Action, Plan, Rank, Step};
 use skep_engine::swarm::Swarm;
-use skep_engine::swarm::upgrade::{Action, Plan, Rank, Step};
 
 use crate::args::swarm::Upgrade;
 use crate::context::{self, Node};

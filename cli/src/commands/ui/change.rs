@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 use skep_common::blocking::run_blocking;
-use skep_engine::containers::RemoveContainer;
-use skep_engine::images::PlatformChoice;
-use skep_engine::nodes::NodeChange;
-use skep_engine::services::Step;
-use skep_engine::services::edit::Edit;
-use skep_engine::services::image::Pinning;
+use skep_engine::host::containers::RemoveContainer;
+use skep_engine::host::images::PlatformChoice;
+use skep_engine::swarm::nodes::NodeChange;
+use skep_engine::swarm::services::Step;
+use skep_engine::swarm::services::edit::Edit;
+use skep_engine::swarm::services::image::Pinning;
 use skep_image::PullOptions;
 use skep_runtime::StopOptions;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use skep_engine::swarm::Swarm;
-use skep_engine::swarm_volumes::{Operation, Outcome, StartOperationRequest};
+use skep_engine::swarm::volumes::{Operation, Outcome, StartOperationRequest};
 
 use crate::args::volume::OperationFlags;
 use crate::context::{self, Node};

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_common::names::natural_order;
 use skep_engine::docker::volume::{CreateRequest, Volume};
-use skep_engine::swarm_volumes::IdentifiedVolume;
-use skep_engine::volumes::PruneVolumes;
+use skep_engine::host::volumes::PruneVolumes;
+use skep_engine::swarm::volumes::IdentifiedVolume;
 
 use super::container::prune::{print_prune_report, prompt_confirmation};
 use super::inspect::print_objects;

@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::json;
 use skep_common::names::short_id;
-use skep_engine::swarm_volumes::{
+use skep_engine::swarm::volumes::{
     BackupConsistency, BackupPolicy, Operation, Outcome, SnapshotSummary, StartOperationRequest, VolumeOperationKind,
 };
 

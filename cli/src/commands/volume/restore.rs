@@ -1,10 +1,10 @@
 //! `skep volume restore` and `accept-loss`.
 
 use anyhow::{Result, bail};
-use skep_engine::swarm_volumes::{
+use skep_engine::host::volume_data::{RepositoryFiles, RestoreOptions};
+use skep_engine::swarm::volumes::{
     BackupPolicy, StartOperationRequest, StartRestoreRequest, StartRestoreResponse, VolumeOperationKind,
 };
-use skep_engine::volume_data::{RepositoryFiles, RestoreOptions};
 
 use super::follow::{Follower, print_notes};
 use crate::args::volume::{AcceptLoss, Restore, UseExisting};

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Result, bail};
 use jiff::Timestamp;
-use skep_engine::images::BuildProgress;
+use skep_engine::host::images::BuildProgress;
 
 use self::plain::PlainRenderer;
 use self::screen::Screen;

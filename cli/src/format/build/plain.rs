@@ -2,7 +2,7 @@
 //! possible.
 
 use jiff::Timestamp;
-use skep_engine::images::StepCount;
+use skep_engine::host::images::StepCount;
 
 use super::steps::{Step, StepOutcome, Steps, format_byte_progress, seconds};
 
@@ -135,7 +135,7 @@ fn format_counter(counter: &StepCount) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::images::BuildProgress;
+    use skep_engine::host::images::BuildProgress;
 
     use super::super::steps::tests::{at, step, step_output, steps};
     use super::*;
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(render(steps(vec![step("a", 0, None), step("b", 0, None)]), 0), "#1 step a\n");
         assert_eq!(render(step_output("b", 1, "later\n"), 1), "");
         assert_eq!(render(step_output("a", 2, "one\ntwo\nthr"), 2), "#1 0.200 one\n#1 0.200 two\n");
-        let cached = skep_engine::images::BuildStep { is_cached: true, ..step("c", 3, Some(3)) };
+        let cached = skep_engine::host::images::BuildStep { is_cached: true, ..step("c", 3, Some(3)) };
         assert_eq!(render(steps(vec![cached]), 3), "#1 ...\n\n#2 step c\n#2 CACHED\n\n#3 step b\n#3 0.100 later\n");
         assert_eq!(
             render(steps(vec![step("b", 0, Some(12)), step("a", 0, Some(13))]), 13),

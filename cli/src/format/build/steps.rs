@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use skep_common::human;
-use skep_engine::images::{BuildProgress, BuildStep, StepCount, StepOutput};
+use skep_engine::host::images::{BuildProgress, BuildStep, StepCount, StepOutput};
 
 /// How many output lines of a failed step are repeated.
 const LAST_LINES: usize = 10;

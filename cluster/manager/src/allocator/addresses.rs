@@ -9,9 +9,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-
-use crate::model::{IpamConfig, Network, NetworkId, Node, Task, TaskState};
-use crate::store::{NodeGroup, ServiceGroup, View};
+use skep_cluster_model::{IpamConfig, Network, NetworkId, Node, Task, TaskState};
+use skep_cluster_store::{NodeGroup, ServiceGroup, View};
 
 /// The address spaces of the networks that have a subnet. Each is loaded on its first allocation: a large swarm has
 /// many, and few are allocated from at a time.

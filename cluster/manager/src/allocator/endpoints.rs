@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_cluster_model::{
+    Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Phase, RoutePort, Service, ServiceId, TaskState,
+    VirtualIp, is_on_ingress_network,
+};
+use skep_cluster_store::{View, ViewChanges, update};
 use skep_routes::Resolved;
 
 use super::addresses::{AddressCache, AddressSpaces, parse_address_without_prefix};
 use super::networks;
 use super::ports::PortAllocator;
-use crate::model::{
-    Endpoint, EndpointMode, Network, NetworkId, PREDEFINED_NETWORKS, Phase, RoutePort, Service, ServiceId, TaskState,
-    VirtualIp, is_on_ingress_network,
-};
 use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, ports_to_open};
-use crate::store::{View, ViewChanges, update};
 
 /// Tracks the services that need another allocation pass; the others are fully allocated.
 #[derive(Debug, Default)]

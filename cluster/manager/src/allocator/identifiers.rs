@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{Network, parse_vxlan_id_option};
-use crate::store::{NodeGroup, View};
+use skep_cluster_model::{Network, parse_vxlan_id_option};
+use skep_cluster_store::{NodeGroup, View};
 
 const VNI_MIN: u32 = 4096;
 const VNI_MAX: u32 = (1 << 24) - 1;

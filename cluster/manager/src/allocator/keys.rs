@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use skep_cluster_model::{Cluster, NetworkKey};
+use skep_cluster_store::{View, update};
 use skep_common::duration::nanoseconds;
 
-use crate::model::{Cluster, NetworkKey};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::{View, update};
 
 /// ESP sequence numbers have 32 bits (RFC 4303, section 2.2), and a key expires when they run out. This period allows a
 /// million packets per second.
@@ -48,10 +48,11 @@ pub(super) fn rotate_network_keys(view: &View, now_ns: i64, ids: IdSource<'_>, d
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Network, NetworkSpec};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Network, NetworkSpec};
-    use crate::store::create;
 
     #[test]
     fn overlay_key_rotation_distributes_new_key_before_encrypting_with_it() {

@@ -15,15 +15,15 @@ mod parts;
 pub(crate) mod ports;
 mod tasks;
 
-use crate::api::StoreAction;
+use skep_cluster_api::StoreAction;
+use skep_cluster_store::{AllocationLock, ChangeReader, View};
+
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{AllocationLock, ChangeReader, View};
+pub(crate) use addresses::AddressCache;
 use addresses::AddressSpaces;
 use endpoints::EndpointAllocator;
-use nodes::NodeAddressAllocator;
-
-pub(crate) use addresses::AddressCache;
 pub(crate) use endpoints::preview_endpoint as endpoint;
+use nodes::NodeAddressAllocator;
 
 /// Allocates the subnets and VXLAN IDs of new networks. The caller holds the allocation lock.
 pub(crate) fn allocate_networks(view: &View) -> Vec<StoreAction> {
@@ -34,7 +34,7 @@ pub(crate) fn allocate_networks(view: &View) -> Vec<StoreAction> {
 
 /// The reconciler that allocates network resources.
 #[derive(Debug, Default)]
-pub(crate) struct Allocator {
+pub struct Allocator {
     lock: AllocationLock,
     reader: ChangeReader,
     nodes: NodeAddressAllocator,
@@ -43,7 +43,7 @@ pub(crate) struct Allocator {
 
 impl Allocator {
     /// Creates an allocator that shares `lock` with everything else that allocates addresses and ports.
-    pub(crate) fn new(lock: AllocationLock) -> Self {
+    pub fn new(lock: AllocationLock) -> Self {
         Self { lock, ..Self::default() }
     }
 }

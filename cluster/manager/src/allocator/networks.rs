@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use skep_cluster_model::{Cluster, IpamConfig, Network, NetworkId, subnet};
+use skep_cluster_store::{View, update};
 
 use super::identifiers::{self, VniAllocator};
 use super::parts::AddressRanges;
-use crate::model::{Cluster, IpamConfig, Network, NetworkId, subnet};
 use crate::reconciler::Decision;
-use crate::store::{View, update};
 
 const POOL_DEFAULT: &str = "10.0.0.0/8";
 const SUBNET_SIZE_DEFAULT: u8 = 24;
@@ -224,10 +224,11 @@ fn default_address_pools(cluster: Option<&Cluster>) -> (Vec<Ipv4Net>, u8) {
 mod tests {
     use std::collections::BTreeSet;
 
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{NetworkSpec, Node, NodeDescription};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{NetworkSpec, Node, NodeDescription};
-    use crate::store::create;
 
     #[test]
     fn allocated_subnet_is_sized_for_node_count() {

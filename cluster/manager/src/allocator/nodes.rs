@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_cluster_model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskReason, TaskState};
+use skep_cluster_store::{View, ViewChanges, update};
+
 use super::addresses::AddressSpaces;
-use crate::model::{NetworkId, Node, NodeAttachment, NodeId, PREDEFINED_NETWORKS, Task, TaskReason, TaskState};
 use crate::reconciler::Decision;
-use crate::store::{View, ViewChanges, update};
 
 /// Tracks the nodes that need another allocation pass; the others have exactly the addresses that they need.
 #[derive(Debug, Default)]

@@ -57,9 +57,9 @@ fn subnet_address_bounds(subnet: &Ipv4Net) -> (u64, u64) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use skep_cluster_model::subnet::subnets_overlap;
 
     use super::*;
-    use crate::model::subnet::subnets_overlap;
 
     proptest! {
         #[test]

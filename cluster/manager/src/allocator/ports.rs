@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::{PortConfig, PortProtocol, Service, ServiceId};
-use crate::store::View;
+use skep_cluster_model::{PortConfig, PortProtocol, Service, ServiceId};
+use skep_cluster_store::View;
 
 /// Ports allocated to services that request no specific port.
 pub(crate) const DYNAMIC_PORTS: std::ops::RangeInclusive<u32> = 30000..=32767;
@@ -107,10 +107,11 @@ fn service_id_and_name(service: &Service) -> (ServiceId, String) {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Endpoint, EndpointSpec, ListenedPort, NetworkReport, Node, PublishMode, ServiceSpec};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Endpoint, EndpointSpec, ListenedPort, NetworkReport, Node, PublishMode, ServiceSpec};
-    use crate::store::create;
 
     #[test]
     fn dynamic_port_allocation_skips_ports_with_host_listeners() {

@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::addresses::AddressSpaces;
-use super::endpoints::EndpointAllocator;
-use crate::model::{
+use skep_cluster_model::{
     Attachment, Endpoint, NetworkAttachment, NetworkId, Node, PREDEFINED_NETWORKS, Resources, ServiceId, Task,
     TaskSlot, TaskState, constraints,
 };
+use skep_cluster_store::{View, update};
+
+use super::addresses::AddressSpaces;
+use super::endpoints::EndpointAllocator;
 use crate::reconciler::Decision;
-use crate::store::{View, update};
 
 /// Allocates every NEW task whose service has its endpoint; the others get the reason as their error.
 pub(super) fn allocate_new_tasks(

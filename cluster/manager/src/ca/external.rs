@@ -13,17 +13,15 @@ use hyper::{StatusCode, Uri};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
+use skep_cluster_api::{ClusterSpec, ExternalCa, ExternalCaProtocol, RootCa};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::Executor;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::pki::{CaError, root_certificate_digest};
+use skep_cluster_transport::{self as transport, Caller, Tls, https};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use super::{CaError, root_certificate_digest};
-use crate::api::{ClusterSpec, ExternalCa, ExternalCaProtocol, RootCa};
-use crate::env::Clock;
-use crate::executor::Executor;
-use crate::timing::Timing;
-use crate::transport;
-use crate::transport::{Caller, Tls, https};
 
 const HTTPS_PORT: u16 = 443;
 /// The cfssl profile for cross-signing another root, named as in swarmkit.
@@ -33,7 +31,7 @@ const CA_BASIC_CONSTRAINTS: [(&str, &str); 1] = [("2.5.29.19", "30060101ff020100
 
 /// A manager's client for external CAs.
 #[derive(Clone)]
-pub(crate) struct ExternalCaClient {
+pub struct ExternalCaClient {
     /// The client's TLS identity; `None` before it has a certificate.
     pub tls: Option<Arc<Tls>>,
     /// Resolves the CAs' hostnames.
@@ -96,7 +94,7 @@ impl SignRequest {
         let org_unit = transport::organizational_unit(node.role).to_owned();
         let names = BTreeMap::from([("OU", org_unit), ("O", node.cluster_id.clone())]);
         Self {
-            hosts: super::issue::subject_alt_names(node),
+            hosts: skep_cluster_transport::pki::issue::subject_alt_names(node),
             certificate_request: csr.to_owned(),
             subject: Some(Subject { common_name: node.node_id.to_string(), names: vec![names] }),
             profile: "",
@@ -121,7 +119,7 @@ impl SignRequest {
 ///
 /// # Errors
 /// Why the CA's protocol, URL or certificate is unusable.
-pub(crate) fn validate_external_ca(external_ca: &ExternalCa) -> Result<(), String> {
+pub fn validate_external_ca(external_ca: &ExternalCa) -> Result<(), String> {
     let url = &external_ca.url;
     if ExternalCaProtocol::try_from(external_ca.protocol).is_err() {
         return Err(format!("the external CA at {url} has a protocol that this release does not know"));
@@ -138,7 +136,7 @@ pub(crate) fn validate_external_ca(external_ca: &ExternalCa) -> Result<(), Strin
 }
 
 /// Sets the current root on CAs that have no certificate, so that they are not mistaken for CAs of a later root.
-pub(crate) fn fill_in_ca_certs(spec: &mut ClusterSpec, current_root: &RootCa) {
+pub fn fill_in_ca_certs(spec: &mut ClusterSpec, current_root: &RootCa) {
     for external_ca in spec.external_cas.iter_mut().filter(|external_ca| external_ca.ca_cert.is_empty()) {
         external_ca.ca_cert.clone_from(&current_root.cert_pem);
     }
@@ -224,12 +222,12 @@ impl ExternalCaClient {
         };
         let address = resolved_addresses.first().ok_or_else(|| format!("{host} has no address"))?;
         let tls = transport::external_client_config(self.tls.as_deref(), trusted_pem, &self.clock);
-        let tls = tls.map_err(|error| crate::error::format_error_chain(&error))?;
+        let tls = tls.map_err(|error| skep_cluster_model::error::format_error_chain(&error))?;
         let json = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         let server_address = SocketAddr::new(*address, uri.port_u16().unwrap_or(HTTPS_PORT));
         let (status, body) = https::post_json(server_address, &uri, tls, json)
             .await
-            .map_err(|error| crate::error::format_error_chain(&error))?;
+            .map_err(|error| skep_cluster_model::error::format_error_chain(&error))?;
         parse_sign_response(status, &body)
     }
 }
@@ -278,22 +276,25 @@ fn verify_signed_certificate(
         let alt_names = san_extension.iter().flat_map(|extension| &extension.value.general_names);
         alt_names.into_iter().any(|alt_name| matches!(alt_name, GeneralName::DNSName(alt_name) if *alt_name == name))
     };
-    if let Some(missing_name) = super::issue::subject_alt_names(node).iter().find(|name| !has_alt_name(name)) {
+    if let Some(missing_name) =
+        skep_cluster_transport::pki::issue::subject_alt_names(node).iter().find(|name| !has_alt_name(name))
+    {
         return Err(format!("its certificate lacks the name {missing_name}"));
     }
     let root = CertificateDer::from_pem_slice(root_pem).map_err(|_| "the root certificate is not PEM".to_owned())?;
     match transport::is_signed_by(&root, signed_pem.as_bytes(), now) {
         Ok(true) => Ok(()),
         Ok(false) => Err("its certificate is not signed by the swarm's root, or not valid for TLS now".to_owned()),
-        Err(error) => Err(crate::error::format_error_chain(&error)),
+        Err(error) => Err(skep_cluster_model::error::format_error_chain(&error)),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::NodeRole;
+    use skep_cluster_transport::pki::{NODE_VALIDITY, NodeKey, new_root, sign_node};
+
     use super::*;
-    use crate::ca::{NODE_VALIDITY, NodeKey, new_root, sign_node};
-    use crate::model::NodeRole;
 
     fn node(id: &str, role: NodeRole, cluster: &str) -> Caller {
         Caller { node_id: id.into(), role, cluster_id: cluster.into(), addr: None }

@@ -1,150 +1,16 @@
-//! The swarm's own certificate authority: root, node certificates, join tokens, issuing and renewing.
+//! The swarm's own certificate authority: it admits nodes, signs their certificates and rotates the root.
 
 mod external;
-mod issue;
-mod renew;
-mod request;
 mod rotation;
 mod server;
-mod token;
 mod token_auth;
-mod unlock;
 
 pub(crate) use self::token_auth::is_expired_or_used_up;
-pub(crate) use external::{ExternalCaClient, external_ca_urls, fill_in_ca_certs, validate_external_ca};
-pub(crate) use issue::ROOT_VALIDITY;
-pub(crate) use issue::sign_node;
-pub(crate) use issue::{RootKey, new_root};
-pub(crate) use renew::{
-    certificate_validity_period, check_certificate_valid_now, choose_renewal_time, validity_error,
-    verify_issued_certificate,
-};
-pub(crate) use request::NodeKey;
-pub(crate) use request::{IssuedCertificate, JoinParams, fetch_root_certificate, request_certificate};
-pub use rotation::name_and_key;
+pub(crate) use external::external_ca_urls;
+pub use external::{ExternalCaClient, fill_in_ca_certs, validate_external_ca};
+pub use rotation::node_trust_status;
 pub(crate) use rotation::{
-    ExternalSignatures, RootRotationReconciler, node_trust_status, request_external_signatures, requested_root_ca,
-    start_rotation,
+    ExternalSignatures, RootRotationReconciler, request_external_signatures, requested_root_ca, start_rotation,
 };
-pub(crate) use server::{
-    CaService, certificate_blacklist_expiry, generate_root_ca, longest_certificate_validity, new_node,
-    self_issue_certificate,
-};
-pub(crate) use token::{JoinToken, generate_token_secret, root_certificate_digest};
-pub(crate) use unlock::UnlockKey;
-
-use std::time::Duration;
-
-use skep_common::ErrorKind;
-
-/// The default validity of a node certificate.
-pub(crate) const NODE_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
-/// The shortest validity that a swarm may configure.
-pub(crate) const NODE_VALIDITY_MIN: Duration = Duration::from_secs(3600);
-
-/// Why a certificate could not be created, read or obtained.
-#[derive(Debug, thiserror::Error)]
-pub enum CaError {
-    /// Generating a key, a signing request or a certificate failed.
-    #[error("cannot create {what}")]
-    Make {
-        /// The name of the key or certificate that could not be generated, for the error message.
-        what: &'static str,
-        /// The error from the `rcgen` library.
-        #[source]
-        source: rcgen::Error,
-    },
-    /// A certificate that cannot be read.
-    #[error("{what} is not a valid certificate")]
-    Malformed {
-        /// The item that is malformed.
-        what: &'static str,
-    },
-    /// The join token is malformed or unknown to the swarm.
-    #[error("invalid join token: run \"skep swarm join-token\" on a manager to get the current one")]
-    Token,
-    /// The join token has expired.
-    #[error("the join token has expired: run \"skep swarm join-token\" on a manager to get another")]
-    TokenExpired,
-    /// The join token has no uses left.
-    #[error("the join token has reached its use limit: run \"skep swarm join-token\" on a manager to get another")]
-    TokenUsedUp,
-    /// The unlock key is malformed, or is not the one that encrypted the files. The message is Docker's.
-    #[error(
-        "swarm could not be unlocked: invalid key provided: run \"skep swarm unlock-key\" on a running manager to \
-         get the key. A manager that was down during a key rotation needs the previous key"
-    )]
-    UnlockKey,
-    /// A root certificate or key that the swarm cannot rotate to.
-    #[error("the swarm cannot use this root certificate and key: {0}")]
-    GivenRoot(String),
-    /// No external CA signed the request.
-    #[error("no external certificate authority has signed: {0}")]
-    External(String),
-    /// The root CA's key is unavailable.
-    #[error(
-        "the managers do not have the key of the swarm's root certificate, and no external certificate authority is named \
-         that has it: name one with \"skep swarm update --external-ca\""
-    )]
-    NoSigner,
-    /// A certificate issued for another node, or by an untrusted CA.
-    #[error("the manager's answer is not a certificate for this node: {0}")]
-    NotOurs(String),
-    /// The manager's root certificate is not the one in the token.
-    #[error(
-        "remote CA does not match fingerprint. Expected: {expected}. The token is another swarm's, or older than its \
-         root certificate: run \"skep swarm join-token\" on a manager to get the current one"
-    )]
-    Fingerprint {
-        /// The root certificate digest in the join token.
-        expected: String,
-    },
-    /// A new certificate that is not valid now.
-    #[error(
-        "the manager's certificate for this node is valid from {from} until {until}, but it is {now} here: \
-         set the clocks of both machines right"
-    )]
-    Clock {
-        /// The start of the certificate's validity period.
-        from: String,
-        /// The end of the certificate's validity period.
-        until: String,
-        /// This node's current time.
-        now: String,
-    },
-    /// The manager rejected the request.
-    #[error(transparent)]
-    Refused(crate::error::Error),
-    /// No manager could be reached.
-    #[error("cannot reach the manager at {addr}: {reason}")]
-    Unreachable {
-        /// The manager's address, as HOST:PORT.
-        addr: String,
-        /// The attempted operation and how it failed.
-        reason: String,
-    },
-    /// The connection could not be set up.
-    #[error(transparent)]
-    Wire(#[from] crate::transport::WireError),
-}
-
-impl CaError {
-    /// Returns the general category of this CA error.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Make { .. } | Self::Malformed { .. } | Self::NotOurs(_) => ErrorKind::Internal,
-            Self::External(_) => ErrorKind::Unavailable,
-            Self::NoSigner => ErrorKind::Conflict,
-            Self::Token
-            | Self::TokenExpired
-            | Self::TokenUsedUp
-            | Self::UnlockKey
-            | Self::GivenRoot(_)
-            | Self::Fingerprint { .. } => ErrorKind::BadArgument,
-            Self::Refused(error) => error.kind(),
-            Self::Clock { .. } => ErrorKind::Conflict,
-            Self::Unreachable { .. } => ErrorKind::Unavailable,
-            Self::Wire(error) => error.kind(),
-        }
-    }
-}
+pub use server::{CaService, generate_root_ca, new_node, self_issue_certificate};
+pub(crate) use server::{certificate_blacklist_expiry, longest_certificate_validity};

@@ -5,20 +5,19 @@ use std::time::SystemTime;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use skep_common::duration::nanoseconds;
-use x509_parser::prelude::{FromDer, X509Certificate};
-
-use super::issue::{create_root_csr, cross_sign_root};
-use super::{
-    CaError, ExternalCaClient, JoinToken, NODE_VALIDITY_MIN, NodeKey, RootKey, external_ca_urls, generate_token_secret,
-    new_root, root_certificate_digest, sign_node,
+use skep_cluster_api::{JoinTokens, RootCa, RotateRoot};
+use skep_cluster_model::{Cluster, Node, NodeAuthority, NodeRole};
+use skep_cluster_store::{View, update};
+use skep_cluster_transport::pki::issue::{create_root_csr, cross_sign_root};
+use skep_cluster_transport::pki::{
+    CaError, JoinToken, NODE_VALIDITY_MIN, NodeKey, RootKey, generate_token_secret, new_root, root_certificate_digest,
+    sign_node,
 };
-use crate::api::{JoinTokens, RootCa, RotateRoot};
-use crate::model::{Cluster, Node, NodeAuthority, NodeRole};
+use skep_cluster_transport::{self as transport, Caller};
+use skep_common::duration::nanoseconds;
+
+use super::{ExternalCaClient, external_ca_urls};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{View, update};
-use crate::transport;
-use crate::transport::Caller;
 
 /// Builds the CA state from a root certificate and key, with new join tokens.
 ///
@@ -150,7 +149,7 @@ fn test_certificate_identity() -> Caller {
 
 fn verify_rotation(root: &RootCa, signatures: &ExternalSignatures, now: SystemTime) -> Result<(), CaError> {
     let invalid_root_error =
-        |error: &dyn std::error::Error| CaError::GivenRoot(crate::error::format_error_chain(error));
+        |error: &dyn std::error::Error| CaError::GivenRoot(skep_cluster_model::error::format_error_chain(error));
     let chain_pem = match &signatures.trial {
         Some(signed_pem) => append_cross_signed_certificate(signed_pem, root),
         None => sign_node_certificate_chain(
@@ -200,12 +199,12 @@ fn to_root_key(root: &RootCa) -> Result<RootKey, CaError> {
 ///
 /// # Errors
 /// If a certificate cannot be parsed.
-pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
-    let valid_from = super::certificate_validity_period(chain_pem)?.start;
+pub fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<NodeAuthority, CaError> {
+    let valid_from = skep_cluster_transport::pki::certificate_validity_period(chain_pem)?.start;
     let mut status = NodeAuthority::default();
     for root in CertificateDer::pem_slice_iter(root_pem) {
         let root = root.map_err(|_| CaError::Malformed { what: "the root certificate" })?;
-        let digest = super::token::digest_of_der(&root);
+        let digest = skep_cluster_transport::pki::token::digest_of_der(&root);
         // Check for a direct signature, because the current root would also verify a node certificate from the next root, through the
         // cross-signed certificate in the chain.
         if transport::is_signed_by(&root, chain_pem, valid_from)? {
@@ -214,13 +213,6 @@ pub(crate) fn node_trust_status(root_pem: &[u8], chain_pem: &[u8]) -> Result<Nod
         status.trusted.push(digest);
     }
     Ok(status)
-}
-
-/// The subject and public key (DER) of a root certificate (PEM), which Docker reports as a certificate's issuer.
-pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    let der = CertificateDer::from_pem_slice(root_pem).ok()?;
-    let (_, root) = X509Certificate::from_der(&der).ok()?;
-    Some((root.subject().as_raw().to_vec(), root.public_key().raw.to_vec()))
 }
 
 /// The deadline for a node that has not rotated yet, in nanoseconds since the epoch. An absent node must rejoin once
@@ -274,14 +266,15 @@ impl Reconciler for RootRotationReconciler {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::{NodeState, NodeStatus};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::model::{NodeState, NodeStatus};
-    use crate::store::create;
 
     #[test]
     fn ca_rotation_started_while_the_clock_was_ahead_is_valid_after_the_clock_is_corrected() {
         let now = SystemTime::now();
-        let future = now + super::super::NODE_VALIDITY;
+        let future = now + skep_cluster_transport::pki::NODE_VALIDITY;
         let next = requested_root_ca(&RotateRoot::default(), future).unwrap();
         let both = start_rotation(new_root_ca(), next, &ExternalSignatures::default(), future).unwrap();
         verify_rotation(&both, &ExternalSignatures::default(), now).unwrap();
@@ -373,12 +366,18 @@ mod tests {
                 create(node("b", others)),
             ];
             let mut view = View::default();
-            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 1, ..Default::default() }, 1)
-                .unwrap();
+            view.apply_transaction(
+                &skep_cluster_api::StoreTransaction { actions, time_ns: 1, ..Default::default() },
+                1,
+            )
+            .unwrap();
             let decision = RootRotationReconciler.decide(&view, 2, &mut String::new);
             for actions in decision.changes {
-                view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 2, ..Default::default() }, 2)
-                    .unwrap();
+                view.apply_transaction(
+                    &skep_cluster_api::StoreTransaction { actions, time_ns: 2, ..Default::default() },
+                    2,
+                )
+                .unwrap();
             }
             view.cluster().unwrap().root_ca.clone().unwrap()
         };
@@ -397,8 +396,11 @@ mod tests {
             let status = NodeStatus { state, since_ns, ..NodeStatus::default() };
             let node = Node { id: "n".into(), status, ..Node::default() };
             let (actions, mut view) = (vec![create(cluster.clone()), create(node)], View::default());
-            view.apply_transaction(&crate::api::StoreTransaction { actions, time_ns: 5, ..Default::default() }, 1)
-                .unwrap();
+            view.apply_transaction(
+                &skep_cluster_api::StoreTransaction { actions, time_ns: 5, ..Default::default() },
+                1,
+            )
+            .unwrap();
             let decision = RootRotationReconciler.decide(&view, now_ns, &mut String::new);
             (decision.changes.len(), decision.wake_at)
         };

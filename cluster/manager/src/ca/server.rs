@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use skep_cluster_api::ca_server::Ca;
+use skep_cluster_api::{GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::error::{Error, format_error_chain, node_removed_message, status_with_kind};
+use skep_cluster_model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStatus};
+use skep_cluster_store::{ProposeError, Store, View, create, update};
+use skep_cluster_transport::pki::{CaError, NodeKey, new_root};
+use skep_cluster_transport::{Caller, LogThrottle, Peer};
 use skep_common::duration;
 use tonic::{Code, Request, Response, Status};
 
 use super::token_auth::validate_join_token;
-use super::{CaError, ExternalCaClient, NodeKey, external_ca_urls, new_root, rotation};
-use crate::api::{
-    GetRootCaRequest, GetRootCaResponse, IssueCertificateRequest, IssueCertificateResponse, ca_server::Ca,
-};
-use crate::env::AgentEnv;
-use crate::error::{Error, format_error_chain, node_removed_message, status_with_kind};
-use crate::model::{Cluster, Node, NodeAvailability, NodeRole, NodeSpec, NodeStatus};
-use crate::store::{ProposeError, Store, View, create, update};
-use crate::transport::{Caller, LogThrottle, Peer};
+use super::{ExternalCaClient, external_ca_urls, rotation};
 
 /// Maximum number of initial certificates per [`RATE_WINDOW`]; a flood of joins would fill the log with nodes.
 const RATE_MAX: usize = 200;
@@ -26,7 +26,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(10);
 const ATTEMPTS: usize = 20;
 
 /// The `Ca` gRPC service.
-pub(crate) struct CaService {
+pub struct CaService {
     store: Arc<dyn Store>,
     env: AgentEnv,
     root: Vec<u8>,
@@ -38,13 +38,13 @@ pub(crate) struct CaService {
 impl CaService {
     /// Creates a CA service that issues certificates with the root key in `store`. `root_cert_pem` (PEM) is the root certificate that this manager
     /// trusts, and is served while the store is still empty.
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, root_cert_pem: Vec<u8>) -> Self {
+    pub fn new(store: Arc<dyn Store>, env: AgentEnv, root_cert_pem: Vec<u8>) -> Self {
         let log_throttle = LogThrottle::new(env.clock.clone());
         Self { store, env, root: root_cert_pem, outside: None, recent: Mutex::default(), log_throttle }
     }
 
     /// Sets the client for external CAs.
-    pub(crate) fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
+    pub fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
         Self { outside: Some(external_ca), ..self }
     }
 
@@ -171,7 +171,7 @@ impl Ca for CaService {
 }
 
 /// A node's initial state, before its first report.
-pub(crate) fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
+pub fn new_node(node: &Caller, availability: NodeAvailability) -> Node {
     Node {
         id: node.node_id.as_str().into(),
         spec: NodeSpec { desired_role: node.role, availability, ..NodeSpec::default() },
@@ -211,7 +211,7 @@ async fn sign_node_csr(
 ///
 /// # Errors
 /// If the state has no root CA, or does not list this node as a manager.
-pub(crate) async fn self_issue_certificate(
+pub async fn self_issue_certificate(
     view: &View,
     node_id: &str,
     external_ca: &ExternalCaClient,
@@ -234,7 +234,7 @@ pub(crate) async fn self_issue_certificate(
 }
 
 /// Generates a new swarm's root CA and join tokens.
-pub(crate) fn generate_root_ca(now: SystemTime) -> Result<crate::api::RootCa, CaError> {
+pub fn generate_root_ca(now: SystemTime) -> Result<skep_cluster_api::RootCa, CaError> {
     rotation::root_ca_from_key(new_root(now)?)
 }
 
@@ -247,21 +247,23 @@ pub(crate) fn certificate_blacklist_expiry(cluster: &Cluster, now_ns: i64) -> i6
 /// The longest validity that any of the swarm's certificates can have.
 pub(crate) fn longest_certificate_validity(cluster: &Cluster) -> Duration {
     // External CAs choose their own validity.
-    let external_validity = if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { super::ROOT_VALIDITY };
+    let external_validity =
+        if cluster.spec.external_cas.is_empty() { Duration::ZERO } else { skep_cluster_transport::pki::ROOT_VALIDITY };
     node_certificate_validity(cluster)
         .max(external_validity)
         .max(duration::positive_duration(cluster.longest_cert_expiry_ns).unwrap_or_default())
 }
 
 fn node_certificate_validity(cluster: &Cluster) -> Duration {
-    duration::positive_duration(cluster.spec.node_cert_expiry_ns).unwrap_or(super::NODE_VALIDITY)
+    duration::positive_duration(cluster.spec.node_cert_expiry_ns).unwrap_or(skep_cluster_transport::pki::NODE_VALIDITY)
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{StoreAction, StoreTransaction};
+    use skep_cluster_transport::pki::certificate_validity_period;
+
     use super::*;
-    use crate::api::{StoreAction, StoreTransaction};
-    use crate::ca::certificate_validity_period;
 
     fn view(role: NodeRole, removed: bool) -> View {
         let now = SystemTime::now();
@@ -282,8 +284,13 @@ mod tests {
     #[tokio::test]
     async fn self_issue_certificate_succeeds_only_for_node_stored_as_manager() {
         let clock = AgentEnv::system().clock;
-        let host = Arc::new(crate::sim::Machine::new("m"));
-        let outside = ExternalCaClient { tls: None, executor: host, timing: crate::timing::Timing::default(), clock };
+        let host = Arc::new(skep_cluster_model::testing::Machine::new("m"));
+        let outside = ExternalCaClient {
+            tls: None,
+            executor: host,
+            timing: skep_cluster_model::timing::Timing::default(),
+            clock,
+        };
         let now = SystemTime::now() + Duration::from_secs(1 << 30);
         let (_, chain) = self_issue_certificate(&view(NodeRole::Manager, false), "n", &outside, now).await.unwrap();
         assert!(certificate_validity_period(&chain).unwrap().contains(&now));

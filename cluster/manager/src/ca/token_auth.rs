@@ -1,7 +1,7 @@
 //! Validates join tokens and determines the role that they grant.
 
-use super::{CaError, JoinToken};
-use crate::model::{Cluster, LimitedToken, NodeRole};
+use skep_cluster_model::{Cluster, LimitedToken, NodeRole};
+use skep_cluster_transport::pki::{CaError, JoinToken};
 
 /// The result of validating a join token successfully.
 #[derive(Debug, PartialEq)]
@@ -55,9 +55,10 @@ pub(crate) fn is_expired_or_used_up(token: &LimitedToken, now_ns: i64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{JoinTokens, RootCa};
+    use skep_cluster_transport::pki::generate_token_secret;
+
     use super::*;
-    use crate::api::{JoinTokens, RootCa};
-    use crate::ca::generate_token_secret;
 
     fn token() -> String {
         JoinToken { digest: "0".repeat(50), secret: generate_token_secret() }.to_string()

@@ -1,18 +1,18 @@
 //! Control API for network attachments: addresses allocated to standalone containers on attachable networks. Workers
 //! may call it too, for their own containers.
 
+use skep_cluster_api::{
+    CreateAttachmentRequest, CreateAttachmentResponse, ObjectKind, RemoveAttachmentRequest, RemoveAttachmentResponse,
+    UpdateAttachmentRequest, UpdateAttachmentResponse,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Attachment, Network, NodeState};
+use skep_cluster_store::{View, create, remove, update};
+use skep_cluster_transport::Caller;
 use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::{ControlService, refs, spec};
-use crate::api::{
-    CreateAttachmentRequest, CreateAttachmentResponse, ObjectKind, RemoveAttachmentRequest, RemoveAttachmentResponse,
-    UpdateAttachmentRequest, UpdateAttachmentResponse,
-};
-use crate::error::Error;
-use crate::model::{Attachment, Network, NodeState};
-use crate::store::{View, create, remove, update};
-use crate::transport::Caller;
 
 /// Docker's message for an address allocation that timed out.
 const TIMED_OUT: &str = "attaching to network failed, make sure your network options are correct and check manager \

@@ -3,8 +3,10 @@
 
 use std::net::Ipv4Addr;
 
-use crate::error::Error;
-use crate::model::{ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
+    ContainerSpec, EndpointMode, NetworkAttachmentSpec, PREDEFINED_NETWORKS, PortConfig, ServiceSpec,
+};
 
 /// Networks on which a container has no interface of its own.
 const NETWORKS_WITHOUT_INTERFACE: [&str; 2] = ["host", "none"];
@@ -140,8 +142,9 @@ fn check_virtual_address(network: &NetworkAttachmentSpec, mode: EndpointMode) ->
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::{Device, EndpointSpec, Hook, PublishMode};
+
     use super::*;
-    use crate::model::{Device, EndpointSpec, Hook, PublishMode};
 
     #[test]
     fn managers_reject_container_spec_that_no_node_can_run() {

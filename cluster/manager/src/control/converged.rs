@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::object_facts::Object;
+use skep_cluster_api::{SwarmEvent, TaskState};
+use skep_cluster_model::{Service, ServiceId, Task};
+use skep_cluster_store::{View, converged_event};
+
 use super::services::count_service_tasks;
-use crate::api::object_facts::Object;
-use crate::api::{SwarmEvent, TaskState};
-use crate::model::{Service, ServiceId, Task};
-use crate::store::{View, converged_event};
 
 /// When each unconverged service started to change, in nanoseconds since the epoch.
 #[derive(Debug, Default)]
@@ -81,10 +82,11 @@ fn is_converged(view: &View, service: &Service) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{StoreAction, StoreTransaction};
+    use skep_cluster_model::{Mode, TaskStatus};
+    use skep_cluster_store::{create, update};
+
     use super::*;
-    use crate::api::{StoreAction, StoreTransaction};
-    use crate::model::{Mode, TaskStatus};
-    use crate::store::{create, update};
 
     #[derive(Default)]
     struct Swarm {

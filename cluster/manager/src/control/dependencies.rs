@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Dependency, DependencyCondition, Service, ServiceSpec};
+use skep_cluster_store::View;
+
 use super::refs;
-use crate::error::Error;
-use crate::model::{Dependency, DependencyCondition, Service, ServiceSpec};
-use crate::store::View;
 
 /// Validates the service's dependencies and normalizes them to service names. `service_id` is the service's ID on an update. A
 /// dependency that was removed since it was added does not block other changes.
@@ -83,10 +84,11 @@ fn find_dependency_cycle<'a>(view: &'a View, name: &'a str, dependencies: &'a [D
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Annotations, Mode};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Annotations, Mode};
-    use crate::store::create;
 
     fn spec(name: &str, after: &[&str]) -> ServiceSpec {
         let annotations = Annotations { name: name.into(), ..Annotations::default() };
@@ -136,7 +138,7 @@ mod tests {
         let mut job = Service::clone(&view.services()["id-db"]);
         job.spec.mode = Mode::GlobalJob;
         let mut view = view;
-        let actions = vec![crate::store::update(job)];
+        let actions = vec![skep_cluster_store::update(job)];
         view.apply_transaction(&StoreTransaction { actions, time_ns: 1, ..Default::default() }, 2).unwrap();
         assert!(settled(&view, dependent).is_ok());
     }

@@ -6,16 +6,18 @@
 use std::collections::BTreeSet;
 
 use futures::StreamExt;
+use skep_cluster_api::object_facts::Object;
+use skep_cluster_api::{
+    EventScope, NodeState, ObjectFacts, SwarmEvent, TaskFacts, WatchEventsRequest, WatchEventsResponse,
+};
+use skep_cluster_model::Node;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{ChangeLog, ProposeError, View, reconstruct_task_events};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::converged::ConvergenceTracker;
 use super::{ControlService, Stream, refs};
-use crate::api::object_facts::Object;
-use crate::api::{EventScope, NodeState, ObjectFacts, SwarmEvent, TaskFacts, WatchEventsRequest, WatchEventsResponse};
-use crate::error::Error;
-use crate::model::Node;
-use crate::store::{ChangeLog, ProposeError, View, reconstruct_task_events};
 
 /// Responses buffered for a slow reader. A reader that falls behind the retained events gets a notice.
 const QUEUE: usize = 4;
@@ -265,13 +267,14 @@ fn sort_and_name_nodes(view: &View, mut events: Vec<SwarmEvent>) -> Vec<SwarmEve
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use skep_cluster_api::ObjectKind;
+    use skep_cluster_model::{Mode, Service, Task, TaskState, TaskStatus};
+    use skep_cluster_store::testing::MemoryStore;
+    use skep_cluster_store::{Store, create, remove, update};
     use skep_common::ErrorKind;
 
     use super::super::tests::control;
     use super::*;
-    use crate::api::ObjectKind;
-    use crate::model::{Mode, Service, Task, TaskState, TaskStatus};
-    use crate::store::{MemoryStore, Store, create, remove, update};
 
     async fn scale(store: &MemoryStore, replicas: u64) {
         let mut service = Service::clone(&store.view().services()["svc1"]);

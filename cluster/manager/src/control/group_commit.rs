@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_cluster_api::store_action::Action;
+use skep_cluster_api::{Object, RequestDone, StoreAction, StoreTransaction, object};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{ObjectId, ProposeError, View, check_actions_fit_level};
 use skep_common::ErrorKind;
 use tokio::sync::{MutexGuard, Notify, OwnedMutexGuard};
 
 use super::{ControlService, idempotency, propose_error_to_api};
-use crate::api::store_action::Action;
-use crate::api::{Object, RequestDone, StoreAction, StoreTransaction, object};
-use crate::error::Error;
 use crate::routes::protection;
-use crate::store::{ObjectId, ProposeError, View, check_actions_fit_level};
 
 /// How often a change is attempted if it conflicts with concurrent writes to the same object.
 const ATTEMPTS: usize = 20;
@@ -28,7 +28,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// State of the group commit, locked while deciding and while committing.
 #[derive(Default)]
-pub(super) struct WriteState {
+pub(crate) struct WriteState {
     batch: Option<WriteBatch>,
     /// A submitted transaction whose outcome is still unknown.
     unresolved: Option<StoreTransaction>,
@@ -127,7 +127,7 @@ enum Decision<T> {
 
 impl ControlService {
     /// Computes a change from a fresh store view and commits it. Computes it again if an object was changed in between.
-    pub(super) async fn decide_and_commit<T: Serialize + DeserializeOwned + Send>(
+    pub(crate) async fn decide_and_commit<T: Serialize + DeserializeOwned + Send>(
         &self,
         build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {
@@ -145,7 +145,7 @@ impl ControlService {
     }
 
     /// Like `decide_and_commit`, for a call that allocates addresses or ports. The allocator is locked out meanwhile.
-    pub(super) async fn commit_with_allocation_lock<T: Serialize + DeserializeOwned + Send>(
+    pub(crate) async fn commit_with_allocation_lock<T: Serialize + DeserializeOwned + Send>(
         &self,
         build_actions: impl FnMut(&View) -> Result<(Vec<StoreAction>, T), Error> + Send,
     ) -> Result<T, Error> {

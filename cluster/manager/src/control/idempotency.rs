@@ -5,32 +5,31 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_cluster_store::View;
 use tonic::Request;
 
-use crate::store::View;
-
 /// The metadata entry in which the manager that first received a call puts its idempotency key.
-pub(crate) const REQUEST_METADATA: &str = "skep-request";
+pub const REQUEST_METADATA: &str = "skep-request";
 
 tokio::task_local! {
     static CALL: IdempotencyKey;
 }
 
 /// A call's idempotency key, with the number of changes that the call has made so far.
-pub(super) struct IdempotencyKey {
+pub(crate) struct IdempotencyKey {
     name: Option<String>,
     changes: AtomicU32,
 }
 
 impl IdempotencyKey {
     /// Reads the idempotency key from the request's gRPC metadata.
-    pub(super) fn from_request<T>(request: &Request<T>) -> Self {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         let name = request.metadata().get(REQUEST_METADATA).and_then(|name| name.to_str().ok()).map(str::to_owned);
         Self { name, changes: AtomicU32::new(0) }
     }
 
     /// Runs `work` so that the changes it commits use this idempotency key.
-    pub(super) async fn run_with_key<W: Future>(self, work: W) -> W::Output {
+    pub(crate) async fn run_with_key<W: Future>(self, work: W) -> W::Output {
         CALL.scope(self, work).await
     }
 }
@@ -45,14 +44,14 @@ pub(super) fn next_idempotency_key() -> String {
 }
 
 /// Returns whether the current API call is a retry whose first write has already been committed under the same idempotency key.
-pub(super) fn was_committed(view: &View) -> bool {
+pub(crate) fn was_committed(view: &View) -> bool {
     let request_id = CALL.try_with(|call| call.name.clone()).ok().flatten();
     request_id.is_some_and(|request_id| view.cached_response(&format!("{request_id}/0")).is_some())
 }
 
 /// Runs `work` without an idempotency key. Use it if the number of changes may differ in a retry, which would shift the keys of later
 /// changes.
-pub(super) async fn without_key<W: Future>(work: W) -> W::Output {
+pub(crate) async fn without_key<W: Future>(work: W) -> W::Output {
     IdempotencyKey { name: None, changes: AtomicU32::new(0) }.run_with_key(work).await
 }
 
@@ -70,18 +69,19 @@ pub(super) fn decode_response<T: DeserializeOwned>(response: &str) -> Option<T> 
 mod tests {
     use std::sync::Arc;
 
+    use skep_cluster_api::{
+        Annotations, ContainerSpec, CreateServiceRequest, RemoveServiceRequest, ServiceSpec, TaskSpec, service_spec,
+    };
+    use skep_cluster_model::env::AgentEnv;
+    use skep_cluster_model::timing::Timing;
+    use skep_cluster_store::Store;
+    use skep_cluster_store::testing::MemoryStore;
     use skep_common::ErrorKind;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::api::{
-        Annotations, ContainerSpec, CreateServiceRequest, RemoveServiceRequest, ServiceSpec, TaskSpec, service_spec,
-    };
     use crate::control::ControlService;
-    use crate::env::AgentEnv;
     use crate::logs::LogBroker;
-    use crate::store::{MemoryStore, Store};
-    use crate::timing::Timing;
 
     fn request(name: &str, service: &str) -> Request<CreateServiceRequest> {
         let container = ContainerSpec { image: "i".into(), ..ContainerSpec::default() };

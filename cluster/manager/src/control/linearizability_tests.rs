@@ -6,6 +6,12 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use futures::FutureExt;
+use skep_cluster_api::{
+    Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
+    StoreTransaction, TaskSpec, service_spec,
+};
+use skep_cluster_model::env::{Random, SeededRng};
+use skep_cluster_store::testing::MemoryStore;
 use skep_common::ErrorKind;
 use skep_test_support::slow;
 use todc_utils::linearizability::WGLChecker;
@@ -16,12 +22,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::*;
-use crate::api::{
-    Annotations, BlobKind, ContainerSpec, GetServiceRequest, ReplicatedService, ServiceSpec, StoreAction,
-    StoreTransaction, TaskSpec, service_spec,
-};
-use crate::env::{Random, SeededRng};
-use crate::store::MemoryStore;
 
 const CLIENTS: usize = 5;
 const CALLS: usize = 12;
@@ -137,7 +137,7 @@ impl Client {
         }
     }
 
-    async fn found(&self) -> Option<crate::api::Service> {
+    async fn found(&self) -> Option<skep_cluster_api::Service> {
         let request = GetServiceRequest { r#ref: "web".into() };
         self.control.get_service(Request::new(request)).await.ok().and_then(|response| response.service)
     }

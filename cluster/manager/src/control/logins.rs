@@ -4,12 +4,12 @@
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::Deserialize;
+use skep_cluster_api::{ObjectKind, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phase, Service, ServiceSpec, Task};
+use skep_cluster_store::{View, create, remove, update};
 
 use super::refs;
-use crate::api::{ObjectKind, StoreAction};
-use crate::error::Error;
-use crate::model::{Annotations, Blob, BlobKind, BlobVersion, ContainerSpec, Phase, Service, ServiceSpec, Task};
-use crate::store::{View, create, remove, update};
 
 /// Usernames that only indicate the password's token type, and that several accounts at a registry share.
 const TOKEN_USERNAMES: [&str; 5] = ["", "_json_key", "_json_key_base64", "gitlab-ci-token", "x-access-token"];
@@ -28,7 +28,7 @@ struct Account {
 ///
 /// # Errors
 /// If the credentials cannot be read.
-pub(super) fn store_credentials(
+pub(crate) fn store_credentials(
     view: &View,
     spec: &mut ServiceSpec,
     generate_id: impl FnOnce() -> String,
@@ -56,7 +56,7 @@ pub(super) fn store_credentials(
 }
 
 /// Clears a reference to credentials that are gone, or are for another registry.
-pub(super) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
+pub(crate) fn forget_unusable_login(view: &View, spec: &mut ServiceSpec) {
     let ContainerSpec { image, registry_login, .. } = &mut spec.task.container;
     let stored_login = view.blobs().get(registry_login.as_str()).filter(|login| login.kind == BlobKind::Login);
     // The password must not be sent to another registry.
@@ -105,7 +105,7 @@ pub(super) fn update_registry_password(
 
 /// Returns store actions that remove the registry credentials that are unused once `changed_service` is applied. Credentials are in use if
 /// a service, a release, or a task that still has an earlier spec refers to them.
-pub(super) fn remove_unused_credentials<'a>(
+pub(crate) fn remove_unused_credentials<'a>(
     view: &'a View,
     changed_service: Option<&'a Service>,
 ) -> impl Iterator<Item = StoreAction> + 'a {

@@ -1,57 +1,39 @@
 //! The control API, which serves users' requests to the swarm. It runs on the leader; reads are linearizable: every
 //! call sees all that was committed before it.
 
-mod alert_driver;
-mod alerts;
 mod attachments;
-mod backup_operations;
-mod backups;
 mod container;
 mod converged;
 mod dependencies;
-mod dry_run;
 mod encryption;
 mod events;
 mod group_commit;
-mod idempotency;
-mod logins;
+pub(crate) mod idempotency;
+pub(crate) mod logins;
 mod network_spec;
-mod networks;
+pub(crate) mod networks;
 mod nodes;
 mod overview;
 mod ports;
-mod proxy_options;
-mod refs;
-mod release_driver;
-mod release_start;
-mod releases;
-mod route_checks;
-mod routes;
-mod secrets;
-mod services;
+pub(crate) mod refs;
+pub(crate) mod secrets;
+pub(crate) mod services;
 mod snapshot;
-mod spec;
-mod status;
+pub(crate) mod spec;
 mod swarm;
 mod tokens;
-mod traefik;
 mod tunnels;
 mod updates;
 mod usage;
 mod versions;
-mod volumes;
 mod watch;
 
 use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use skep_common::ErrorKind;
-use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
-
-use crate::api::control_server::Control;
-use crate::api::{
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{
     CreateAttachmentRequest, CreateAttachmentResponse, CreateBlobRequest, CreateBlobResponse, CreateJoinTokenRequest,
     CreateJoinTokenResponse, CreateNetworkRequest, CreateNetworkResponse, CreateServiceRequest, CreateServiceResponse,
     GetBlobRequest, GetBlobResponse, GetClusterRequest, GetClusterResponse, GetNetworkRequest, GetNetworkResponse,
@@ -68,72 +50,70 @@ use crate::api::{
     WatchEventsResponse, WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse,
     WatchUsageRequest, WatchUsageResponse,
 };
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::{DnsClient, WebhookSender};
+use skep_cluster_model::streams::StreamTasks;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{AllocationLock, ProposeError, Store, View};
+use skep_common::ErrorKind;
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status, Streaming};
+
+pub use self::idempotency::REQUEST_METADATA;
 use crate::ca::ExternalCaClient;
-use crate::env::AgentEnv;
-use crate::error::Error;
-use crate::executor::{DnsClient, WebhookSender};
-use crate::inventory::SharedInventory;
 use crate::logs::{LogBroker, Parts};
-use crate::raft::RaftNode;
 use crate::routes::RouteResolver;
 use crate::routes::protection::Cause;
-use crate::store::{AllocationLock, ProposeError, Store, View};
-use crate::streams::StreamTasks;
-use crate::timing::Timing;
 use crate::usage::UsageHub;
 use crate::volumes::driver::StepTransport;
 use crate::volumes::followers::Followers;
-
-pub(crate) use self::dry_run::ROLLBACK_METADATA;
-pub(crate) use self::idempotency::REQUEST_METADATA;
-#[cfg(test)]
-pub(crate) use crate::store::runs::list_job_runs;
-#[cfg(test)]
-pub(crate) use release_driver::ReleaseDriver;
-pub(crate) use services::count_service_tasks;
+use crate::volumes::inventory::SharedInventory;
+pub use services::count_service_tasks;
 
 type Stream<T> = BoxStream<'static, Result<T, Error>>;
 
 /// The `Control` gRPC service.
 #[derive(Clone)]
-pub(crate) struct ControlService {
-    store: Arc<dyn Store>,
+pub struct ControlService {
+    pub(crate) store: Arc<dyn Store>,
     /// `None` if the store is not replicated, as in tests.
-    raft: Option<Arc<RaftNode>>,
+    pub(crate) raft: Option<Arc<RaftNode>>,
     /// The client for external CAs; `None` in tests.
-    outside: Option<ExternalCaClient>,
+    pub(crate) outside: Option<ExternalCaClient>,
     /// The transport for the steps of volume operations; `None` in tests.
-    volume_steps: Option<Arc<dyn StepTransport>>,
-    pub(crate) followers: Followers,
-    inventory: SharedInventory,
+    pub(crate) volume_steps: Option<Arc<dyn StepTransport>>,
+    pub followers: Followers,
+    pub(crate) inventory: SharedInventory,
     /// Knows which nodes have which images; `None` in tests.
-    images: Option<crate::images::Broker>,
+    pub(crate) images: Option<crate::images::Broker>,
     /// The HTTP client for alert webhooks; `None` if the executor cannot send alerts.
-    webhooks: Option<Arc<dyn WebhookSender>>,
+    pub(crate) webhooks: Option<Arc<dyn WebhookSender>>,
     /// The DNS client for ACME challenges; `None` if the executor does not support DNS-01.
-    dns: Option<Arc<dyn DnsClient>>,
-    logs: LogBroker,
+    pub(crate) dns: Option<Arc<dyn DnsClient>>,
+    pub(crate) logs: LogBroker,
     /// Whether releases connect to the ports of tasks; false in tests, whose tasks have no sockets.
-    probes_routes: bool,
-    usage_hub: UsageHub,
-    timing: Timing,
-    env: AgentEnv,
-    streams: Arc<StreamTasks>,
-    writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
+    pub(crate) probes_routes: bool,
+    pub(crate) usage_hub: UsageHub,
+    pub(crate) timing: Timing,
+    pub(crate) env: AgentEnv,
+    pub(crate) streams: Arc<StreamTasks>,
+    pub(crate) writing: Arc<tokio::sync::Mutex<group_commit::WriteState>>,
     /// Signals that a proposal was submitted and its caller no longer waits for the outcome.
-    abandoned: Arc<tokio::sync::Notify>,
+    pub(crate) abandoned: Arc<tokio::sync::Notify>,
     /// Serializes the allocation of IP addresses and published ports. To avoid a deadlock, never wait for this lock while holding the
     /// `writing` mutex.
-    allocation_lock: AllocationLock,
-    routes: Arc<std::sync::Mutex<RouteResolver>>,
+    pub(crate) allocation_lock: AllocationLock,
+    pub(crate) routes: Arc<std::sync::Mutex<RouteResolver>>,
     /// Why this value's commits change routes, if they do.
-    cause: Cause,
-    stop: CancellationToken,
+    pub(crate) cause: Cause,
+    pub(crate) stop: CancellationToken,
 }
 
 impl ControlService {
     /// Creates the service on the leader's store. Its streams end when `stop` is cancelled.
-    pub(crate) fn new(
+    pub fn new(
         store: Arc<dyn Store>,
         raft: Option<Arc<RaftNode>>,
         logs: LogBroker,
@@ -168,40 +148,40 @@ impl ControlService {
     }
 
     /// Sets the client for external CAs.
-    pub(crate) fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
+    pub fn with_external_ca(self, external_ca: ExternalCaClient) -> Self {
         Self { outside: Some(external_ca), ..self }
     }
 
     /// Sets the transport that is used to reach backup repositories.
-    pub(crate) fn with_volume_steps(self, transport: Arc<dyn StepTransport>) -> Self {
+    pub fn with_volume_steps(self, transport: Arc<dyn StepTransport>) -> Self {
         Self { volume_steps: Some(transport), ..self }
     }
 
-    pub(crate) fn with_route_probes(self) -> Self {
+    pub fn with_route_probes(self) -> Self {
         Self { probes_routes: true, ..self }
     }
 
-    pub(crate) fn with_inventory(self, inventory: SharedInventory) -> Self {
+    pub fn with_inventory(self, inventory: SharedInventory) -> Self {
         Self { inventory, ..self }
     }
 
-    pub(crate) fn with_images(self, images: crate::images::Broker) -> Self {
+    pub fn with_images(self, images: crate::images::Broker) -> Self {
         Self { images: Some(images), ..self }
     }
 
     /// Sets the registry through which nodes report their tasks' resource usage.
-    pub(crate) fn with_usage_watchers(self, usage_hub: UsageHub) -> Self {
+    pub fn with_usage_watchers(self, usage_hub: UsageHub) -> Self {
         Self { usage_hub, ..self }
     }
 
     /// The lock that the allocator must also hold while it allocates addresses and ports.
-    pub(crate) fn allocation_lock(&self) -> AllocationLock {
+    pub fn allocation_lock(&self) -> AllocationLock {
         self.allocation_lock.clone()
     }
 
     /// Determines the outcome of Raft proposals left by cancelled API calls, until the `stop` token is cancelled. Then waits for all
     /// response streams to end.
-    pub(crate) async fn resolve_proposals_until_stopped(self) {
+    pub async fn resolve_proposals_until_stopped(self) {
         // Cancel safe: the next leader knows what was committed.
         tokio::select! {
             () = self.stop.cancelled() => {}
@@ -211,7 +191,7 @@ impl ControlService {
     }
 
     /// A view with everything that was committed before this call.
-    async fn read_linearizable_view(&self) -> Result<Arc<View>, Error> {
+    pub(crate) async fn read_linearizable_view(&self) -> Result<Arc<View>, Error> {
         if let Some(raft) = &self.raft {
             raft.read_barrier().await.map_err(|error| propose_error_to_api(&error).mark_safe_to_resend())?;
         }
@@ -219,9 +199,11 @@ impl ControlService {
     }
 }
 
-fn propose_error_to_api(error: &ProposeError) -> Error {
+pub(crate) fn propose_error_to_api(error: &ProposeError) -> Error {
     match error {
-        ProposeError::Conflict(_) => Error::new(ErrorKind::OutOfSequence, crate::error::format_error_chain(error)),
+        ProposeError::Conflict(_) => {
+            Error::new(ErrorKind::OutOfSequence, skep_cluster_model::error::format_error_chain(error))
+        }
         ProposeError::TooLarge { .. } => Error::bad_argument(error.to_string()),
         ProposeError::NotYet(_) => Error::conflict(error.to_string()),
         ProposeError::Full(_) => Error::new(ErrorKind::Unavailable, error.to_string()),
@@ -236,7 +218,7 @@ fn propose_error_to_api(error: &ProposeError) -> Error {
 }
 
 /// The error for an update that is based on an outdated version.
-fn out_of_sequence_error(object: &str) -> Error {
+pub(crate) fn out_of_sequence_error(object: &str) -> Error {
     let message =
         format!("update out of sequence: {object} was changed since it was read: read it again, and repeat the change");
     Error::new(ErrorKind::OutOfSequence, message)
@@ -246,6 +228,22 @@ fn out_of_sequence_error(object: &str) -> Error {
 fn to_grpc_stream<T: 'static>(stream: Stream<T>) -> Response<BoxStream<'static, Result<T, Status>>> {
     Response::new(stream.map(|item| item.map_err(Status::from)).boxed())
 }
+
+/// Implements a gRPC service with the inherent methods of the same names.
+macro_rules! delegate_unary {
+    ($service:ident: $($method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
+        #[tonic::async_trait]
+        impl $service for ControlService {
+            $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
+                let key = crate::control::idempotency::IdempotencyKey::from_request(&request);
+                let response = Response::new(key.run_with_key(self.$method(request.into_inner())).await?);
+                $(let response = skep_cluster_model::previous_release::write_warnings(response, |it| &it.$warnings);)?
+                Ok(response)
+            })*
+        }
+    };
+}
+pub(crate) use delegate_unary;
 
 macro_rules! delegate {
     ($($method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
@@ -262,7 +260,7 @@ macro_rules! delegate {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
                 let name = idempotency::IdempotencyKey::from_request(&request);
                 let response = Response::new(name.run_with_key(self.$method(request)).await?);
-                $(let response = crate::previous_release::write_warnings(response, |it| &it.$warnings);)?
+                $(let response = skep_cluster_model::previous_release::write_warnings(response, |it| &it.$warnings);)?
                 Ok(response)
             })*
 
@@ -353,10 +351,8 @@ delegate! {
 }
 
 #[cfg(test)]
+mod client_tests;
+#[cfg(test)]
 mod linearizability_tests;
 #[cfg(test)]
-mod routes_tests;
-#[cfg(test)]
-mod tests;
-#[cfg(test)]
-mod traefik_tests;
+pub(crate) mod tests;

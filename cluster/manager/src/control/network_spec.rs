@@ -4,12 +4,14 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use ipnet::{Ipv4Net, Ipv6Net};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::subnet::{self, SubnetError};
+use skep_cluster_model::{
+    IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, is_encrypted, parse_vxlan_id_option,
+};
+use skep_cluster_store::View;
 
 use super::spec::{check_name, invalid_argument_error};
-use crate::error::Error;
-use crate::model::subnet::{self, SubnetError};
-use crate::model::{IpamConfig, Network, NetworkSpec, Node, PREDEFINED_NETWORKS, is_encrypted, parse_vxlan_id_option};
-use crate::store::View;
 
 /// The minimum IPv4 MTU, and the maximum link MTU.
 const MTU_MIN: u32 = 68;
@@ -195,10 +197,11 @@ fn check_driver_options(spec: &NetworkSpec) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Annotations, NodeDescription};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Annotations, NodeDescription};
-    use crate::store::create;
 
     #[test]
     fn node_route_overlapping_network_subnet_is_reported() {

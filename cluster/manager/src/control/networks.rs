@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tonic::Request;
-
-use super::{ControlService, network_spec, refs, spec};
-use crate::api::{
+use skep_cluster_api::{
     CreateNetworkRequest, CreateNetworkResponse, GetNetworkRequest, GetNetworkResponse, ListNetworksRequest,
     ListNetworksResponse, RemoveNetworkRequest, RemoveNetworkResponse,
 };
-use crate::error::Error;
-use crate::model::{Network, NetworkSpec, Node, NodeId, Task, TaskState, subnet};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Network, NetworkSpec, Node, NodeId, Task, TaskState, subnet};
+use skep_cluster_store::{View, create, update};
+use tonic::Request;
+
+use super::{ControlService, network_spec, refs, spec};
 use crate::releases::check_not_needed;
-use crate::store::{View, create, update};
 
 impl ControlService {
     pub(super) async fn create_network(
@@ -29,7 +29,7 @@ impl ControlService {
 
     /// Waits a while for networks that are being removed and overlap this one: they keep their addresses until their
     /// last task is gone. Also waits for the previous ingress network, as no node can have two.
-    pub(super) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
+    pub(crate) async fn wait_for_conflicting_removals(&self, spec: &NetworkSpec) -> Result<(), Error> {
         let requested = subnet::subnets_with_network_names(std::iter::once((spec.ipam.as_slice(), "")));
         let find_conflict = |view: &View| {
             let deleting_networks = view.networks().values().filter(|network| network.pending_delete);
@@ -142,7 +142,7 @@ impl ControlService {
 }
 
 /// Validates a network that is to be created.
-pub(super) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest) -> Result<Network, Error> {
+pub(crate) fn new_network(view: &View, id: &str, request: &CreateNetworkRequest) -> Result<Network, Error> {
     let requested_spec = request.spec.clone().ok_or_else(|| Error::bad_argument("no specification given"))?;
     spec::check_encoded_size("a network", &requested_spec)?;
     let mut spec = NetworkSpec::from(requested_spec);

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use skep_cluster_api::{
+    self as api, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
+    RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Cluster, Node, NodeRole, NodeSpec, NodeState, Reachability, subnet};
+use skep_cluster_store::{View, remove, update};
 use skep_common::duration::SECOND_NS;
 use tonic::Request;
 
 use super::{ControlService, idempotency, network_spec, out_of_sequence_error, refs, spec};
-use crate::api::{
-    self, GetNodeRequest, GetNodeResponse, ListNodesRequest, ListNodesResponse, ObjectKind, RemoveNodeRequest,
-    RemoveNodeResponse, UpdateNodeRequest, UpdateNodeResponse,
-};
 use crate::ca::certificate_blacklist_expiry;
-use crate::error::Error;
-use crate::model::{Cluster, Node, NodeRole, NodeSpec, NodeState, Reachability, subnet};
-use crate::store::{View, remove, update};
 
 impl ControlService {
     pub(super) async fn list_nodes(&self, _: Request<ListNodesRequest>) -> Result<ListNodesResponse, Error> {
@@ -244,4 +244,39 @@ fn with_route_conflict(mut node: api::Node, route_conflict: Option<String>) -> a
 /// Whether the node's demotion is still pending. Its role changes only after it has been removed from the Raft group.
 fn is_being_demoted(node: &Node) -> bool {
     node.role == NodeRole::Manager && node.spec.desired_role == NodeRole::Worker
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_cluster_api::control_server::Control;
+    use skep_cluster_model::ManagerStatus;
+    use skep_cluster_model::env::AgentEnv;
+    use skep_cluster_model::timing::Timing;
+    use skep_cluster_store::testing::lone_leader;
+    use skep_cluster_store::{Store, create};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::logs::LogBroker;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn raft_learner_is_not_listed_as_manager() {
+        let directory = tempfile::tempdir().unwrap();
+        let raft = lone_leader(directory.path(), "a", &[(7, "b"), (8, "c")]).await.unwrap();
+        let manager_node = |id: &str, raft_id| {
+            let manager_status = Some(ManagerStatus { raft_id, ..ManagerStatus::default() });
+            create(Node { id: id.into(), manager_status, ..Node::default() })
+        };
+        let worker_node = create(Node { id: "c".into(), ..Node::default() });
+        raft.propose(vec![manager_node("a", raft.id()), manager_node("b", 7), worker_node]).await.unwrap();
+        assert_eq!(raft.members().len(), 3);
+
+        let (env, stop) = (AgentEnv::system(), CancellationToken::new());
+        let logs = LogBroker::new(raft.clone(), env.clone(), stop.clone());
+        let control = ControlService::new(raft.clone(), Some(raft.clone()), logs, Timing::default(), env, stop);
+        let request = tonic::Request::new(api::ListNodesRequest {});
+        let listed = Control::list_nodes(&control, request).await.unwrap().into_inner().nodes;
+        let managers = listed.iter().filter(|node| node.manager_status.is_some());
+        assert_eq!(Vec::from_iter(managers.map(|node| node.id.as_str())), ["a"]);
+    }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
+use skep_cluster_api::WatchSwarmResponse;
+use skep_cluster_model::chunking;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{Table, View};
+
 use super::{ControlService, Stream};
-use crate::api::WatchSwarmResponse;
-use crate::chunking;
-use crate::error::Error;
-use crate::store::{Table, View};
 
 impl ControlService {
     pub(super) async fn watch_swarm(&self) -> Result<Stream<WatchSwarmResponse>, Error> {
@@ -90,10 +91,11 @@ fn collect_changed_objects<K: Ord + Display, V: Clone + Into<T>, T>(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, StoreAction, StoreTransaction};
+    use skep_cluster_model::{Network, Node, Service, Task};
+    use skep_cluster_store::{create, remove, update};
+
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::model::{Network, Node, Service, Task};
-    use crate::store::{create, remove, update};
 
     /// The IDs of all objects in a response, by kind.
     fn ids(response: WatchSwarmResponse) -> [String; 5] {

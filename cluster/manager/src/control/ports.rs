@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{DATA_PATH_PORT_DEFAULT, NODE_PORT, PortConfig, PortProtocol};
+use skep_cluster_store::View;
+
 use super::ControlService;
-use crate::error::Error;
-use crate::model::{DATA_PATH_PORT_DEFAULT, NODE_PORT, PortConfig, PortProtocol};
-use crate::store::View;
 
 /// Milliseconds within which a node reports that a container's ports are free.
 const REPORT_MS: u64 = 500;
@@ -50,7 +51,7 @@ pub(super) fn check_published_ports(view: &View, ports: &[PortConfig], service_i
 impl ControlService {
     /// Waits briefly if a node is reported to use one of the ports: a client that has just removed a container there
     /// may arrive before the node's report. `service_id` names the service on an update.
-    pub(super) async fn wait_for_free_ports(&self, ports: &[PortConfig], service_id: Option<&str>) {
+    pub(crate) async fn wait_for_free_ports(&self, ports: &[PortConfig], service_id: Option<&str>) {
         let are_ports_free = |view: &Arc<View>| check_host_port_conflicts(view, ports, service_id).is_ok();
         if !are_ports_free(&self.store.view()) {
             let mut view_rx = self.store.watch();
@@ -159,13 +160,14 @@ fn check_host_addresses(view: &View, ports: &[PortConfig]) -> Result<(), Error> 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{
         EndpointSpec, ListenedPort, ManagerStatus, Network, NetworkReport, NetworkSpec, Node, NodeDescription,
         PublishMode, Service, ServiceSpec,
     };
-    use crate::store::create;
+    use skep_cluster_store::create;
+
+    use super::*;
 
     fn port(published_port: u32, publish_mode: PublishMode) -> PortConfig {
         PortConfig { published_port, target_port: 80, publish_mode, ..PortConfig::default() }

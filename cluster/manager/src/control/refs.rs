@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::model::{Blob, BlobKind, BlobReference, Network, Node, Service, Task};
-use crate::store::{Table, View};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, BlobKind, BlobReference, Network, Node, Service, Task};
+use skep_cluster_store::{Table, View};
 
 /// Finds an object by ID, then by name, then by ID prefix. `by_name` holds the objects with that name.
 fn resolve_object_reference<K: Ord + Borrow<str>, V>(
@@ -49,7 +49,7 @@ pub(super) fn matches_id_filter(ids: &BTreeSet<String>, id: &str) -> bool {
 ///
 /// # Errors
 /// No service matches the reference, or more than one does.
-pub(super) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
+pub(crate) fn resolve_service(view: &View, reference: &str) -> Result<Arc<Service>, Error> {
     let by_name = view.services_named(reference).cloned();
     resolve_object_reference("service", reference, view.services(), by_name, |service| !service.pending_delete)
 }
@@ -67,7 +67,7 @@ pub(super) fn resolve_network(view: &View, reference: &str) -> Result<Arc<Networ
 ///
 /// # Errors
 /// No secret or config matches the reference, or more than one does.
-pub(super) fn resolve_secret_or_config(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
+pub(crate) fn resolve_secret_or_config(view: &View, kind: BlobKind, reference: &str) -> Result<Arc<Blob>, Error> {
     let by_name = view.blobs_named(reference).cloned();
     resolve_object_reference(&kind.to_string(), reference, view.blobs(), by_name, |item| item.kind == kind)
 }
@@ -102,7 +102,7 @@ pub(super) fn resolve_blob_reference(
 ///
 /// # Errors
 /// No node matches the reference, or more than one does.
-pub(super) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
+pub(crate) fn resolve_node(view: &View, reference: &str) -> Result<Arc<Node>, Error> {
     let hostname_matches =
         view.nodes().values().filter(|it| it.hostname() == reference && view.find_rejoined_node(&it.id).is_none());
     resolve_object_reference("node", reference, view.nodes(), hostname_matches.cloned(), |_| true)
@@ -133,10 +133,11 @@ pub(super) fn resolve_task(view: &View, reference: &str) -> Result<Arc<Task>, Er
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Annotations, ServiceSpec};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Annotations, ServiceSpec};
-    use crate::store::create;
 
     fn view(services: &[(&str, &str, bool)]) -> View {
         let actions = services.iter().map(|(id, name, pending_delete)| {

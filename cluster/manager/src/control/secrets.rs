@@ -1,18 +1,18 @@
 //! Control API for secrets and configs. The error messages are Docker's.
 
 use bytes::Bytes;
+use skep_cluster_api::{
+    self as api, CreateBlobRequest, CreateBlobResponse, GetBlobRequest, GetBlobResponse, ListBlobsRequest,
+    ListBlobsResponse, ObjectKind, RemoveBlobRequest, RemoveBlobResponse,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, BlobKind, BlobVersion, Service, blob_references};
+use skep_cluster_store::{View, create, remove};
 use skep_common::names;
 use tonic::Request;
 
 use super::{ControlService, refs, spec};
-use crate::api::{
-    self, CreateBlobRequest, CreateBlobResponse, GetBlobRequest, GetBlobResponse, ListBlobsRequest, ListBlobsResponse,
-    ObjectKind, RemoveBlobRequest, RemoveBlobResponse,
-};
-use crate::error::Error;
-use crate::model::{Blob, BlobKind, BlobVersion, Service, blob_references};
 use crate::releases::check_not_needed;
-use crate::store::{View, create, remove};
 
 /// The only supported template driver.
 const TEMPLATE_DRIVER: &str = "golang";
@@ -30,7 +30,7 @@ pub(super) fn check_data_size(kind: BlobKind, name: &str, data: &[u8]) -> Result
 }
 
 impl ControlService {
-    pub(super) async fn create_blob(&self, request: Request<CreateBlobRequest>) -> Result<CreateBlobResponse, Error> {
+    pub(crate) async fn create_blob(&self, request: Request<CreateBlobRequest>) -> Result<CreateBlobResponse, Error> {
         let secret_or_config = self.new_blob(request.into_inner())?;
         let plan_creation =
             |view: &View| Ok((create_unique_blob(view, &secret_or_config)?, secret_or_config.id.to_string()));
@@ -39,7 +39,7 @@ impl ControlService {
     }
 
     /// Validates a secret or config that is to be created.
-    pub(super) fn new_blob(&self, request: CreateBlobRequest) -> Result<Blob, Error> {
+    pub(crate) fn new_blob(&self, request: CreateBlobRequest) -> Result<Blob, Error> {
         let kind = request.kind();
         let annotations = request.annotations.unwrap_or_default();
         names::check_blob_name(&annotations.name).map_err(|error| Error::bad_argument(error.to_string()))?;
@@ -77,15 +77,15 @@ impl ControlService {
         })
     }
 
-    pub(super) async fn remove_blob(&self, request: Request<RemoveBlobRequest>) -> Result<RemoveBlobResponse, Error> {
+    pub(crate) async fn remove_blob(&self, request: Request<RemoveBlobRequest>) -> Result<RemoveBlobResponse, Error> {
         let request = request.into_inner();
         self.decide_and_commit(|view| {
             let secret_or_config = refs::resolve_secret_or_config(view, request.kind(), &request.r#ref)?;
             check_not_used_by_services(view, &secret_or_config)?;
             self.check_not_used_by_routes(view, &secret_or_config)?;
-            super::proxy_options::check_not_used_by_options(view, &secret_or_config)?;
-            super::backups::check_not_used_by_targets(view, &secret_or_config)?;
-            crate::alerts::url::check_not_used_by_targets(view, &secret_or_config)?;
+            crate::routes::calls::proxy_options::check_not_used_by_options(view, &secret_or_config)?;
+            crate::volumes::calls::backups::check_not_used_by_targets(view, &secret_or_config)?;
+            crate::status::alerts::url::check_not_used_by_targets(view, &secret_or_config)?;
             Ok((vec![remove(ObjectKind::Blob, secret_or_config.id.clone())], ()))
         })
         .await?;
@@ -93,7 +93,7 @@ impl ControlService {
     }
 }
 
-pub(super) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<crate::api::StoreAction>, Error> {
+pub(crate) fn create_unique_blob(view: &View, blob: &Blob) -> Result<Vec<skep_cluster_api::StoreAction>, Error> {
     match refs::blob_by_name(view, blob.kind, blob.name()) {
         Some(_) => Err(Error::conflict(format!("{} {} already exists", blob.kind, blob.name()))),
         None => Ok(vec![create(blob.clone())]),
@@ -111,7 +111,7 @@ fn to_redacted_proto(secret_or_config: &Blob, with_data: bool) -> api::Blob {
     secret_or_config.into()
 }
 
-pub(super) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
+pub(crate) fn check_not_used_by_services(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
     let is_dependent_service = |service: &Service| {
         service.uses_secret_or_config(&secret_or_config.id)
             || view.secrets_used_by_tasks(service).any(|task_reference| task_reference.blob_id == *secret_or_config.id)

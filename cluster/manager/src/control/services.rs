@@ -5,34 +5,32 @@ use std::mem::discriminant;
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt};
+use skep_cluster_api::{
+    self as api, CreateServiceRequest, CreateServiceResponse, GetServiceRequest, GetServiceResponse, GetTaskRequest,
+    GetTaskResponse, KeptPort, ListServicesRequest, ListServicesResponse, ListTasksRequest, ListTasksResponse,
+    RebalanceServiceRequest, RebalanceServiceResponse, RemoveServiceRequest, RemoveServiceResponse, ServiceCounts,
+    ServiceLogsRequest, ServiceLogsResponse, UpdateServiceRequest, UpdateServiceResponse,
+};
+use skep_cluster_model::calendar::timetable::Timetable;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
+    LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
+    Service, ServiceSpec, Task, chunking,
+};
+use skep_cluster_store::runs::list_job_runs;
+use skep_cluster_store::{View, create, update};
 use skep_common::ErrorKind;
 use tonic::Request;
 
 use super::group_commit::WriteScope;
 use super::updates::{abort_update, promote_canary, roll_back_code, rollback_error, with_new_spec};
 use super::{ControlService, Stream, logins, out_of_sequence_error, refs, spec};
-use crate::allocator;
-use crate::allocator::AddressCache;
-use crate::api::{
-    self, CreateServiceRequest, CreateServiceResponse, GetServiceRequest, GetServiceResponse, GetTaskRequest,
-    GetTaskResponse, KeptPort, ListServicesRequest, ListServicesResponse, ListTasksRequest, ListTasksResponse,
-    RebalanceServiceRequest, RebalanceServiceResponse, RemoveServiceRequest, RemoveServiceResponse, ServiceCounts,
-    ServiceLogsRequest, ServiceLogsResponse, UpdateServiceRequest, UpdateServiceResponse,
-};
-use crate::chunking;
-use crate::error::Error;
+use crate::allocator::{self, AddressCache};
 use crate::logs::{LogOutput, LogTarget};
-use crate::model::calendar::timetable::Timetable;
-use crate::model::{
-    LogOptions, Mode, Overlap, Phase, PortProtocol, RESTART_DELAY_MAX_DEFAULT_NS, Rebalance, RoutePort, Schedule,
-    Service, ServiceSpec, Task,
-};
 use crate::routes::protection::Cause;
-use crate::store::runs::list_job_runs;
-use crate::store::{View, create, update};
 
 impl ControlService {
-    pub(super) async fn create_service(
+    pub(crate) async fn create_service(
         &self,
         request: Request<CreateServiceRequest>,
     ) -> Result<CreateServiceResponse, Error> {
@@ -63,7 +61,8 @@ impl ControlService {
     ) -> Result<ListServicesResponse, Error> {
         let (view, stack) = (self.read_linearizable_view().await?, request.into_inner().stack);
         let is_selected = |it: &Service| {
-            stack.is_empty() || it.spec.annotations.labels.get(crate::store::releases::STACK_LABEL) == Some(&stack)
+            stack.is_empty()
+                || it.spec.annotations.labels.get(skep_cluster_store::releases::STACK_LABEL) == Some(&stack)
         };
         let services: Vec<_> = view.services().values().filter(|it| !it.pending_delete && is_selected(it)).collect();
         Ok(ListServicesResponse {
@@ -82,7 +81,7 @@ impl ControlService {
         })
     }
 
-    pub(super) async fn update_service(
+    pub(crate) async fn update_service(
         &self,
         request: Request<UpdateServiceRequest>,
     ) -> Result<UpdateServiceResponse, Error> {
@@ -148,7 +147,7 @@ impl ControlService {
         Ok(UpdateServiceResponse { service: self.stored_service(&service_id), warnings })
     }
 
-    pub(super) async fn remove_service(
+    pub(crate) async fn remove_service(
         &self,
         request: Request<RemoveServiceRequest>,
     ) -> Result<RemoveServiceResponse, Error> {
@@ -256,7 +255,7 @@ impl ControlService {
 
     /// Validates a service that is to be created, and allocates its endpoint. Its routes may conflict with `release_services`, the services
     /// of the same stack release; see [`Self::check_routes`].
-    pub(super) fn new_service(
+    pub(crate) fn new_service(
         &self,
         view: &View,
         service_id: &str,
@@ -277,14 +276,14 @@ impl ControlService {
             ..Service::default()
         };
         start_or_schedule_job(&mut service, None, false, now_ns);
-        super::proxy_options::check_task_secrets(view, &service.spec)?;
+        crate::routes::calls::proxy_options::check_task_secrets(view, &service.spec)?;
         let route_ports = self.check_routes(view, &service, release_services)?;
 
         with_allocated_endpoint(view, service, route_ports)
     }
 
     /// Checks the routes of an updated service, allocates its endpoint, and starts it if it is a job.
-    pub(super) fn finish_update(
+    pub(crate) fn finish_update(
         &self,
         view: &View,
         stored_service: &Service,
@@ -299,7 +298,7 @@ impl ControlService {
         let wrap_error = |error: Error| {
             if request.abort || request.rollback { rollback_error(stored_service, &error) } else { error }
         };
-        super::proxy_options::check_task_secrets(view, &updated_service.spec).map_err(wrap_error)?;
+        crate::routes::calls::proxy_options::check_task_secrets(view, &updated_service.spec).map_err(wrap_error)?;
         let route_ports = self.check_routes(view, &updated_service, release_services).map_err(wrap_error)?;
         let mut updated_service = if is_endpoint_unchanged && route_ports == stored_service.route_ports() {
             updated_service
@@ -332,7 +331,7 @@ fn with_allocated_endpoint(view: &View, service: Service, route_ports: Vec<Route
 }
 
 /// Refuses a change that was planned against an earlier spec.
-pub(super) fn check_spec_is_current(stored_service: &Service, version: u64) -> Result<(), Error> {
+pub(crate) fn check_spec_is_current(stored_service: &Service, version: u64) -> Result<(), Error> {
     // Accept any service version since the spec last changed: later writes by the swarm's reconcilers leave the spec as the client read it.
     // The `min` handles a service that an older skep version copied into a new Raft log. Its `spec_version` comes from the old log and
     // exceeds all current versions.
@@ -391,7 +390,7 @@ fn latest_task_in_slot(view: &View, reference: &str) -> Option<String> {
     let service = refs::resolve_service(view, name).ok()?;
     let tasks = view.tasks_of_service(&service.id).filter(|task| super::tunnels::is_in_slot_or_node(view, task, slot));
     let latest_task =
-        tasks.max_by_key(|task| (task.state() >= crate::api::TaskState::Running, task.meta.created_at_ns))?;
+        tasks.max_by_key(|task| (task.state() >= skep_cluster_api::TaskState::Running, task.meta.created_at_ns))?;
     Some(latest_task.id.to_string())
 }
 
@@ -413,7 +412,7 @@ fn resolve_service_or_task(view: &View, reference: &str) -> Result<String, Error
     }
 }
 
-pub(super) fn apply_spec_update(
+pub(crate) fn apply_spec_update(
     view: &View,
     stored_service: &Service,
     mut new_spec: ServiceSpec,
@@ -440,7 +439,7 @@ pub(super) fn apply_spec_update(
 }
 
 /// Counts a service's running and desired tasks.
-pub(crate) fn count_service_tasks(view: &View, service: &Service) -> ServiceCounts {
+pub fn count_service_tasks(view: &View, service: &Service) -> ServiceCounts {
     let current_tasks =
         || view.tasks_of_service(&service.id).filter(|task| task.job_iteration == service.job_iteration());
     let completed_slots =

@@ -1,10 +1,10 @@
 //! Streams an encrypted backup of the whole state, for `swarm snapshot save`.
 
 use futures::StreamExt;
+use skep_cluster_api::{SaveSnapshotRequest, SaveSnapshotResponse};
+use skep_cluster_model::error::Error;
 
 use super::{ControlService, Stream};
-use crate::api::{SaveSnapshotRequest, SaveSnapshotResponse};
-use crate::error::Error;
 
 /// The maximum number of snapshot bytes in one streamed message.
 const PART_BYTES: usize = 1 << 20;
@@ -17,7 +17,7 @@ impl ControlService {
         request: SaveSnapshotRequest,
     ) -> Result<Stream<SaveSnapshotResponse>, Error> {
         let view = self.read_linearizable_view().await?;
-        let file = crate::backup::encode_encrypted_snapshot(&view, &request.key, self.env.clock.now_ns())?;
+        let file = skep_cluster_store::backup::encode_encrypted_snapshot(&view, &request.key, self.env.clock.now_ns())?;
         let chunks: Vec<_> = file
             .chunks(PART_BYTES)
             .map(|snapshot_chunk| Ok(SaveSnapshotResponse { data: snapshot_chunk.to_vec() }))

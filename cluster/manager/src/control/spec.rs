@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use prost::Message;
-use skep_common::{limits, mount_point, names};
-
-use super::refs::{resolve_blob_reference, resolve_network};
-use super::{container, dependencies, ports};
-use crate::api;
-use crate::error::Error;
-use crate::model::calendar::Calendar;
-use crate::model::{
+use skep_cluster_api as api;
+use skep_cluster_model::calendar::Calendar;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
     Affinity, Annotations, Balance, BlobKind, ContainerSpec, DATA_LABEL, DataLabel, EndpointMode, EndpointSpec, Mode,
     PREDEFINED_NETWORKS, Placement, ResourceRequirements, Resources, SPEC_BYTES_MAX, ServiceSpec, TaskSpec,
     UpdateConfig, check_blob_references, constraints,
 };
-use crate::store::View;
+use skep_cluster_store::View;
+use skep_common::{limits, mount_point, names};
+
+use super::refs::{resolve_blob_reference, resolve_network};
+use super::{container, dependencies, ports};
 
 const REPLICAS_MAX: u64 = 100_000;
 /// The smallest CPU limit or reservation, as in swarmkit. Nodes round a limit up to the kernel's minimum.
@@ -46,7 +46,7 @@ pub(super) fn check_name(annotations: &Annotations) -> Result<(), Error> {
 ///
 /// # Errors
 /// If a field is missing or unknown, or the spec is too large.
-pub(super) fn parse_service_spec(requested_spec: api::ServiceSpec) -> Result<ServiceSpec, Error> {
+pub(crate) fn parse_service_spec(requested_spec: api::ServiceSpec) -> Result<ServiceSpec, Error> {
     check_name(requested_spec.annotations.as_ref().unwrap_or(&Annotations::default()))?;
     if requested_spec.task.as_ref().is_none_or(|task| task.container.is_none()) {
         return Err(invalid_argument_error("TaskSpec: missing runtime"));
@@ -85,7 +85,7 @@ fn check_service_spec_size(spec_bytes: u64, spec: &ServiceSpec) -> Result<(), Er
 ///
 /// # Errors
 /// If the encoded message exceeds the size limit.
-pub(super) fn check_encoded_size(subject: &str, message: &impl Message) -> Result<(), Error> {
+pub(crate) fn check_encoded_size(subject: &str, message: &impl Message) -> Result<(), Error> {
     let encoded_size = message.encoded_len() as u64;
     if encoded_size <= SPEC_BYTES_MAX {
         return Ok(());
@@ -112,7 +112,7 @@ pub(super) fn check_service(view: &View, spec: &mut ServiceSpec, service_id: Opt
     check_job_spec(spec)?;
     check_single_requires_replicated(spec)?;
     check_data_labels(spec)?;
-    super::backups::check_volume_settings(view, spec)?;
+    crate::volumes::calls::backups::check_volume_settings(view, spec)?;
     dependencies::resolve_dependencies(view, spec, service_id)?;
     check_autoscale(spec)?;
     check_update_config(spec.update.as_ref())?;
@@ -424,10 +424,11 @@ fn check_idle_timeout(endpoint: &EndpointSpec) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{Mount, StoreTransaction};
+    use skep_cluster_model::{NetworkAttachmentSpec, PortConfig, PortProtocol, PublishMode, Service};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::{Mount, StoreTransaction};
-    use crate::model::{NetworkAttachmentSpec, PortConfig, PortProtocol, PublishMode, Service};
-    use crate::store::create;
 
     fn spec(name: &str, ports: Vec<PortConfig>) -> ServiceSpec {
         ServiceSpec {

@@ -1,20 +1,21 @@
 //! Control API for the swarm's settings, join tokens, unlock key and root CA rotation.
 
+use skep_cluster_api::{
+    GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, ProxyOptionsChange,
+    UpdateClusterRequest, UpdateClusterResponse,
+};
+use skep_cluster_model::error::{Error, format_error_chain};
+use skep_cluster_model::{Cluster, ClusterSpec, ProxySpec, RootCa, check_heartbeat_period};
+use skep_cluster_store::{View, update};
+use skep_cluster_transport::pki::{CaError, JoinToken, NODE_VALIDITY_MIN, UnlockKey, generate_token_secret};
 use skep_common::duration::{self, nanoseconds};
 use tonic::Request;
 
 use super::group_commit::WriteScope;
-use super::route_checks::check_proxy_can_start;
 use super::{ControlService, out_of_sequence_error, spec};
-use crate::api::{
-    GetClusterRequest, GetClusterResponse, GetUnlockKeyRequest, GetUnlockKeyResponse, ProxyOptionsChange,
-    UpdateClusterRequest, UpdateClusterResponse,
-};
-use crate::ca::{self, CaError, ExternalSignatures, JoinToken, NODE_VALIDITY_MIN, UnlockKey, generate_token_secret};
-use crate::error::{Error, format_error_chain};
-use crate::model::{Cluster, ClusterSpec, ProxySpec, RootCa, check_heartbeat_period};
+use crate::ca::{self, ExternalSignatures};
+use crate::routes::calls::checks::check_proxy_can_start;
 use crate::routes::check_proxy_spec;
-use crate::store::{View, update};
 
 impl ControlService {
     pub(super) async fn get_cluster(&self, _: Request<GetClusterRequest>) -> Result<GetClusterResponse, Error> {
@@ -28,14 +29,14 @@ impl ControlService {
         Ok(GetUnlockKeyResponse { unlock_key })
     }
 
-    pub(super) async fn update_cluster(
+    pub(crate) async fn update_cluster(
         &self,
         request: Request<UpdateClusterRequest>,
     ) -> Result<UpdateClusterResponse, Error> {
         self.update_cluster_and_options(request.into_inner(), None).await
     }
 
-    pub(super) async fn update_cluster_and_options(
+    pub(crate) async fn update_cluster_and_options(
         &self,
         mut request: UpdateClusterRequest,
         options: Option<&ProxyOptionsChange>,
@@ -156,8 +157,9 @@ fn without_keys(cluster: &Cluster) -> Cluster {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::NetworkKey;
+
     use super::*;
-    use crate::model::NetworkKey;
 
     #[test]
     fn swarm_inspect_omits_network_keys_and_unlock_key() {

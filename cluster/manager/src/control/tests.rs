@@ -1,20 +1,21 @@
 //! Tests that every control API error has the kind that callers branch on, also after crossing gRPC.
 
 use prost::Message;
+use skep_cluster_api::{
+    Annotations, Attachment, BlobKind, BlobReference, Cluster, ClusterSpec, ContainerSpec, EndpointSpec, GlobalService,
+    IpamConfig, Network, NetworkAttachmentSpec, NetworkSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
+    Placement, PortConfig, PublishMode, ReplicatedService, Service, ServiceSpec, TaskSpec, object, service_spec,
+};
+use skep_cluster_model as model;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{ApplyError, create, update};
 use skep_common::ErrorKind::{
     BadArgument, Conflict, Forbidden, InUse, NoQuorum, NotFound, NotSupported, OutOfSequence, Timeout,
 };
 use tonic::{Request, Status};
 
 use super::*;
-use crate::api::{
-    Annotations, Attachment, BlobKind, BlobReference, Cluster, ClusterSpec, ContainerSpec, EndpointSpec, GlobalService,
-    IpamConfig, Network, NetworkAttachmentSpec, NetworkSpec, Node, NodeDescription, NodeSpec, NodeState, NodeStatus,
-    Placement, PortConfig, PublishMode, ReplicatedService, Service, ServiceSpec, TaskSpec, object, service_spec,
-};
-use crate::model;
-use crate::store::{ApplyError, MemoryStore, create, update};
-use crate::version::LEVEL;
 
 fn annotations(name: &str) -> Option<Annotations> {
     Some(Annotations { name: name.into(), ..Annotations::default() })
@@ -37,7 +38,7 @@ fn network(name: &str) -> NetworkSpec {
 }
 
 /// A manager that is down, a worker that is ready, services `web` (on `back`) and `old`, networks `back` and `front`.
-pub(super) async fn control() -> (ControlService, Arc<MemoryStore>) {
+pub(crate) async fn control() -> (ControlService, Arc<MemoryStore>) {
     let store = Arc::new(MemoryStore::new());
     let node = |id: &str, role: i32, state: NodeState| {
         object::Object::Node(Node {
@@ -297,7 +298,7 @@ async fn secret_in_use_by_a_service_cannot_be_removed() {
 }
 
 /// The secret `db`, a service that rolls when it changes, and one that is sent a signal.
-pub(super) async fn with_users_of_a_secret() -> (ControlService, Arc<MemoryStore>) {
+pub(crate) async fn with_users_of_a_secret() -> (ControlService, Arc<MemoryStore>) {
     let (control, store) = control().await;
     control.create_blob(blob(BlobKind::Secret, "db", "1")).await.unwrap();
     for (name, on_change) in [("rolls", ""), ("follows", "signal=HUP")] {
@@ -402,7 +403,7 @@ async fn change_secret(control: &ControlService, data: u8, on_change: &str) {
     control.update_blob(Request::new(request)).await.unwrap();
 }
 
-fn service_called(store: &MemoryStore, name: &str) -> Arc<crate::model::Service> {
+fn service_called(store: &MemoryStore, name: &str) -> Arc<skep_cluster_model::Service> {
     store.view().services_named(name).next().unwrap().clone()
 }
 
@@ -411,8 +412,8 @@ async fn secret_version_is_retained_while_a_task_uses_it() {
     let (control, store) = with_users_of_a_secret().await;
     let rolls = service_called(&store, "rolls");
     let (service_id, spec, desired_state) =
-        (rolls.id.clone(), rolls.spec.task.clone(), crate::model::TaskState::Running);
-    let task = crate::model::Task { id: "t".into(), service_id, spec, desired_state, ..Default::default() };
+        (rolls.id.clone(), rolls.spec.task.clone(), skep_cluster_model::TaskState::Running);
+    let task = skep_cluster_model::Task { id: "t".into(), service_id, spec, desired_state, ..Default::default() };
     store.propose(vec![create(task)]).await.unwrap();
     for data in 2..=9 {
         change_secret(&control, data, "").await;
@@ -492,7 +493,7 @@ impl App<'_> {
         self.control.create_service(Request::new(CreateServiceRequest { spec: Some(spec) })).await.unwrap();
     }
 
-    fn stored(&self) -> Arc<crate::model::Service> {
+    fn stored(&self) -> Arc<skep_cluster_model::Service> {
         self.store.view().services().values().find(|service| service.name() == "app").unwrap().clone()
     }
 
@@ -536,8 +537,9 @@ async fn rejected_registry_password_does_not_replace_the_shared_login() {
         base64::engine::general_purpose::URL_SAFE.encode(r#"{"username":"me","password":"old","refused":true}"#);
     app.update(|container| container.registry_auth.clone_from(&stale)).await;
     assert!(app.login() != shared && store.view().blobs()[shared.as_str()].version == 1);
-    let (kind, data) = (crate::api::BlobKind::Login.into(), b"new".to_vec().into());
-    let renewal = crate::api::UpdateBlobRequest { kind, r#ref: "me@one.example".into(), data, ..Default::default() };
+    let (kind, data) = (skep_cluster_api::BlobKind::Login.into(), b"new".to_vec().into());
+    let renewal =
+        skep_cluster_api::UpdateBlobRequest { kind, r#ref: "me@one.example".into(), data, ..Default::default() };
     control.update_blob(Request::new(renewal)).await.unwrap();
     let versions = [shared, app.login()].map(|login| store.view().blobs()[login.as_str()].version);
     assert_eq!(versions, [2, 2], "the next login mends it");
@@ -557,13 +559,13 @@ async fn registry_login_is_retained_while_a_task_references_it() {
     let app = App { control: &control, store: &store };
     app.create("one.example/app", "first").await;
     let (login, service) = (app.login(), app.stored());
-    let running = crate::model::TaskState::Running;
-    let mut task = crate::model::Task {
+    let running = skep_cluster_model::TaskState::Running;
+    let mut task = skep_cluster_model::Task {
         id: "t".into(),
         service_id: service.id.clone(),
         spec: service.spec.task.clone(),
         desired_state: running,
-        ..crate::model::Task::default()
+        ..skep_cluster_model::Task::default()
     };
     store.propose(vec![create(task.clone())]).await.unwrap();
     for account in ["second", "third", "fourth"] {
@@ -571,8 +573,8 @@ async fn registry_login_is_retained_while_a_task_references_it() {
         assert!(store.view().blobs().contains_key(login.as_str()), "{account}");
     }
     task.meta = store.view().tasks()["t"].meta;
-    task.desired_state = crate::model::TaskState::Shutdown;
-    store.propose(vec![crate::store::update(task)]).await.unwrap();
+    task.desired_state = skep_cluster_model::TaskState::Shutdown;
+    store.propose(vec![skep_cluster_store::update(task)]).await.unwrap();
     app.update(|container| container.registry_auth = App::header("fifth")).await;
     assert!(!store.view().blobs().contains_key(login.as_str()));
 }
@@ -636,9 +638,9 @@ async fn network_rpcs_fail_with_the_expected_error_kinds() {
         let request = CreateAttachmentRequest { network_ref: reference.into(), ..CreateAttachmentRequest::default() };
         assert_eq!(kind(control.create_attachment(Request::new(request)).await), Some(expected), "{reference}");
     }
-    let caller = crate::transport::Caller {
+    let caller = skep_cluster_transport::Caller {
         node_id: "w1".into(),
-        role: crate::api::NodeRole::Worker,
+        role: skep_cluster_api::NodeRole::Worker,
         cluster_id: "c".into(),
         addr: None,
     };
@@ -696,8 +698,8 @@ async fn node_and_swarm_rpcs_fail_with_the_expected_error_kinds() {
         kind(control.remove_node(Request::new(request)).await)
     };
     assert_eq!((remove("nothing").await, remove("w1").await), (Some(NotFound), Some(Conflict)));
-    let mut waited_for = crate::model::Node::clone(&store.view().nodes()["w1"]);
-    waited_for.status.state = crate::model::NodeState::Unknown;
+    let mut waited_for = skep_cluster_model::Node::clone(&store.view().nodes()["w1"]);
+    waited_for.status.state = skep_cluster_model::NodeState::Unknown;
     store.propose(vec![update(waited_for)]).await.unwrap();
     assert_eq!(remove("w1").await, Some(Conflict), "a new leader has not heard of it yet");
     assert_eq!(kind(control.get_node(Request::new(GetNodeRequest { r#ref: "x".into() })).await), Some(NotFound));
@@ -774,7 +776,7 @@ async fn worker_cannot_remove_foreign_attachments_or_create_oversized_ones() {
     for expected in [None, Some(Forbidden)] {
         let mut request = Request::new(RemoveAttachmentRequest { container_id: "c".into(), ..Default::default() });
         let (node_id, role) = ("w1".into(), model::NodeRole::Worker);
-        request.extensions_mut().insert(crate::transport::Caller {
+        request.extensions_mut().insert(skep_cluster_transport::Caller {
             node_id,
             role,
             cluster_id: String::new(),

@@ -1,14 +1,17 @@
 //! Control API for join tokens with an expiry or a use limit, in addition to the two role tokens.
 
+use skep_cluster_api::{
+    CreateJoinTokenRequest, CreateJoinTokenResponse, RemoveJoinTokenRequest, RemoveJoinTokenResponse,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Cluster, LimitedToken};
+use skep_cluster_store::{View, update};
+use skep_cluster_transport::pki::{JoinToken, generate_token_secret};
 use skep_common::duration;
 use tonic::Request;
 
 use super::ControlService;
-use crate::api::{CreateJoinTokenRequest, CreateJoinTokenResponse, RemoveJoinTokenRequest, RemoveJoinTokenResponse};
-use crate::ca::{JoinToken, generate_token_secret, is_expired_or_used_up};
-use crate::error::Error;
-use crate::model::{Cluster, LimitedToken};
-use crate::store::{View, update};
+use crate::ca::is_expired_or_used_up;
 
 /// The maximum number of expiring or limited-use join tokens. They are stored in the cluster object, which every settings change rewrites.
 const TOKENS_MAX: usize = 500;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
+use skep_cluster_api::TunnelPart;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::tunnel_target::End;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{NodeState, Service, Task, TaskId, TaskState, TunnelEnd};
+use skep_cluster_store::View;
 use skep_common::ErrorKind;
 use tonic::Streaming;
 
 use super::{ControlService, refs};
-use crate::api::TunnelPart;
-use crate::api::tunnel_part::Part;
-use crate::api::tunnel_target::End;
-use crate::error::Error;
 use crate::logs::Parts;
-use crate::model::{NodeState, Service, Task, TaskId, TaskState, TunnelEnd};
-use crate::store::View;
 
 impl ControlService {
     /// Opens a tunnel to the target that the first message names.
@@ -64,7 +64,8 @@ fn resolve_running_task(view: &View, reference: &str) -> Result<Arc<Task>, Error
         }
     };
     let is_node_down = |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.is_down());
-    let is_running = |task: &&Arc<Task>| task.state() == TaskState::Running || crate::one_off::awaits_client(task);
+    let is_running =
+        |task: &&Arc<Task>| task.state() == TaskState::Running || skep_cluster_model::one_off::awaits_client(task);
     let is_node_not_ready =
         |task: &Task| view.nodes().get(&task.node_id).is_none_or(|node| node.status.state != NodeState::Ready);
     let sort_key =
@@ -99,10 +100,11 @@ pub(super) fn is_in_slot_or_node(view: &View, task: &Task, slot_or_node: &str) -
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Annotations, Node, NodeDescription, NodeState, NodeStatus, ServiceSpec, TaskStatus};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Annotations, Node, NodeDescription, NodeState, NodeStatus, ServiceSpec, TaskStatus};
-    use crate::store::create;
 
     fn view() -> View {
         let node = |id: &str, state| Node {

@@ -6,13 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use super::spec;
-use crate::error::Error;
-use crate::model::{
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
     AutoscaleStatus, BlobReference, Phase, PortConfig, Service, ServiceSpec, Task, UpdateState, UpdateStatus,
     requires_replacement,
 };
-use crate::store::{AdmissionState, View};
+use skep_cluster_store::{AdmissionState, View};
+
+use super::spec;
 
 /// Returns the service with a new, already validated specification; `now_ns` is in nanoseconds since the epoch.
 pub(super) fn with_new_spec(view: &View, stored_service: &Service, new_spec: ServiceSpec, now_ns: i64) -> Service {
@@ -386,8 +387,9 @@ pub(super) fn rollback_error(service: &Service, error: &Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::{Annotations, ContainerSpec, TaskSpec, UpdateConfig};
+
     use super::*;
-    use crate::model::{Annotations, ContainerSpec, TaskSpec, UpdateConfig};
 
     fn spec(image: &str) -> ServiceSpec {
         let container = ContainerSpec { image: image.into(), ..ContainerSpec::default() };
@@ -438,7 +440,7 @@ mod tests {
     #[test]
     fn changing_autoscale_limits_keeps_the_replica_count_within_them() {
         let up_to = |max_replicas| ServiceSpec {
-            autoscale: Some(crate::model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
+            autoscale: Some(skep_cluster_model::Autoscale { min_replicas: 1, max_replicas, ..Default::default() }),
             ..spec("web")
         };
         let autoscale = Some(AutoscaleStatus { replicas: 3, ..AutoscaleStatus::default() });

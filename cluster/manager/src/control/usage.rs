@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
+use skep_cluster_api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::timing::usage_sample_intervals;
+use skep_cluster_model::{Node, Task, TaskState};
+use skep_cluster_store::{ProposeError, View};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ControlService, Stream, refs};
-use crate::api::{UsageScope, UsageSum, WatchUsageRequest, WatchUsageResponse};
-use crate::error::Error;
-use crate::model::{Node, Task, TaskState};
-use crate::store::{ProposeError, View};
-use crate::timing::usage_sample_intervals;
 use crate::usage::UsageByNode;
 
 /// The number of usage responses buffered for a client. A client that reads too slowly gets stale samples.
@@ -130,13 +130,14 @@ fn sum_usage<'a>(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::TaskUsage;
+    use skep_cluster_model::{NodeDescription, NodeState, NodeStatus, Resources, Service, TaskStatus};
+    use skep_cluster_store::testing::MemoryStore;
+    use skep_cluster_store::{Store, create};
     use skep_common::ErrorKind;
 
     use super::super::tests::control;
     use super::*;
-    use crate::api::TaskUsage;
-    use crate::model::{NodeDescription, NodeState, NodeStatus, Resources, Service, TaskStatus};
-    use crate::store::{MemoryStore, Store, create};
 
     fn node(id: &str, state: NodeState) -> Node {
         let resources = Some(Resources { memory_bytes: 100, ..Resources::default() });

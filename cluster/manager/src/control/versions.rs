@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use skep_cluster_api::{ReleaseState, RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
+    Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, Phase, RESTART, Service, blob_references,
+    is_in_place_on_change, requires_replacement,
+};
+use skep_cluster_store::releases::STACK_LABEL;
+use skep_cluster_store::{View, update};
 use tonic::Request;
 
 use super::secrets::check_data_size;
 use super::services::count_service_tasks;
 use super::updates::with_new_spec;
 use super::{ControlService, logins, out_of_sequence_error, refs, spec};
-use crate::api::{ReleaseState, RollBackBlobRequest, SetBlobVersionResponse, StoreAction, UpdateBlobRequest};
-use crate::error::Error;
-use crate::model::{
-    Annotations, Blob, BlobKind, BlobReference, BlobVersion, ContainerSpec, Phase, RESTART, Service, blob_references,
-    is_in_place_on_change, requires_replacement,
-};
-use crate::store::releases::STACK_LABEL;
-use crate::store::{View, update};
 
 /// How many versions of a secret or config are retained. Older versions are also kept if a task or a service's rollback spec uses them.
 const VERSIONS_MAX: usize = 5;
@@ -24,7 +24,7 @@ const VERSIONS_MAX: usize = 5;
 const RELEASE_VERSIONS_BYTES_MAX: usize = 2 << 20;
 
 impl ControlService {
-    pub(super) async fn update_blob(
+    pub(crate) async fn update_blob(
         &self,
         request: Request<UpdateBlobRequest>,
     ) -> Result<SetBlobVersionResponse, Error> {
@@ -32,7 +32,7 @@ impl ControlService {
         self.decide_and_commit(|view| self.decide_blob_update(view, &request)).await.map(VersionResult::into)
     }
 
-    pub(super) fn decide_blob_update(&self, view: &View, request: &UpdateBlobRequest) -> Result<VersionChange, Error> {
+    pub(crate) fn decide_blob_update(&self, view: &View, request: &UpdateBlobRequest) -> Result<VersionChange, Error> {
         let kind = request.kind();
         let keeps_data = request.annotations.is_some() && request.data.is_empty();
         request.annotations.iter().try_for_each(|labels| spec::check_encoded_size("a secret or a config", labels))?;
@@ -81,7 +81,7 @@ impl ControlService {
         Ok(activate_version(view, updated_object, true, &request.except_service_ids, now_ns))
     }
 
-    pub(super) async fn roll_back_blob(
+    pub(crate) async fn roll_back_blob(
         &self,
         request: Request<RollBackBlobRequest>,
     ) -> Result<SetBlobVersionResponse, Error> {
@@ -91,7 +91,7 @@ impl ControlService {
 
     /// Computes the rollback of a secret or config to the requested version. The services in `excluded_services` keep the versions that
     /// they use.
-    pub(super) fn decide_blob_rollback(
+    pub(crate) fn decide_blob_rollback(
         &self,
         view: &View,
         request: &RollBackBlobRequest,
@@ -110,11 +110,11 @@ impl ControlService {
 
     /// Checks a secret or config whose current version is about to change, by an update or by a rollback.
     fn check_version_fits_users(&self, view: &View, blob: &Blob, excluded_services: &[String]) -> Result<(), Error> {
-        super::backups::check_not_a_repository_password(view, blob)?;
+        crate::volumes::calls::backups::check_not_a_repository_password(view, blob)?;
         check_env_references(view, blob, excluded_services)?;
         self.check_secret_fits_routes(view, blob, excluded_services)?;
         self.check_secret_fits_options(view, blob)?;
-        crate::alerts::url::check_fits_targets(view, blob)
+        crate::status::alerts::url::check_fits_targets(view, blob)
     }
 }
 
@@ -183,7 +183,7 @@ fn resolve_rollback_version(secret_or_config: &Blob, requested_version: u64) -> 
 
 /// The response to a secret or config version change, stored so that a retried request gets the same answer.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct VersionResult {
+pub(crate) struct VersionResult {
     version: u64,
     service_ids: Vec<String>,
 }
@@ -233,7 +233,7 @@ fn activate_version(
                 (secret_or_config.version, !reference.is_env && is_in_place_on_change(&secret_or_config.on_change));
         }
         let is_excluded = excluded_services.iter().any(|id| id == stored_service.id.as_str())
-            || crate::one_off::is_one_off(&stored_service.spec.annotations);
+            || skep_cluster_model::one_off::is_one_off(&stored_service.spec.annotations);
         if !needs_service_update || is_excluded {
             let is_awaited = match is_version_change {
                 true => reports_template_errors(view, stored_service, &secret_or_config),

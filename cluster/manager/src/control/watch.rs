@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
+use skep_cluster_api::{WatchServiceRequest, WatchServiceResponse};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Node, NodeId, Service, ServiceId, Task, TaskId, chunking};
+use skep_cluster_store::{ProposeError, View};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ControlService, Stream, refs};
-use crate::api::{WatchServiceRequest, WatchServiceResponse};
-use crate::chunking;
-use crate::error::Error;
-use crate::model::{Node, NodeId, Service, ServiceId, Task, TaskId};
-use crate::store::{ProposeError, View};
 
 /// The number of watch responses buffered for a slow client. After reading them, the client skips ahead to the newest state.
 const QUEUE: usize = 4;
@@ -122,9 +121,10 @@ fn build_watch_response<'a>(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{ObjectKind, StoreAction, StoreTransaction};
+    use skep_cluster_store::{create, remove, update};
+
     use super::*;
-    use crate::api::{ObjectKind, StoreAction, StoreTransaction};
-    use crate::store::{create, remove, update};
 
     #[test]
     fn service_watch_reports_only_changes_to_its_tasks_and_their_nodes() {

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use itertools::{EitherOrBoth, Itertools};
+use skep_cluster_api::{EncodedChanges, SplicedAssignments};
+use skep_cluster_model::{Assignment, AssignmentKey, Assignments, Batch, Change, NetworkId};
 
 use super::tables::{Table, Tables};
-use crate::api::{EncodedChanges, SplicedAssignments};
-use crate::model::{Assignment, AssignmentKey, Assignments, Batch, Change, NetworkId};
 
 /// Secret and config contents are sent in chunks of about this many bytes, because message size is limited.
 const BLOB_BYTES_MAX: usize = 16 << 20;
 
 /// One assignment update message from the leader to a node.
 #[derive(Debug)]
-pub(crate) struct AssignmentUpdate {
+pub struct AssignmentUpdate {
     /// The changes specific to this node.
     pub(super) batch: Batch,
     /// The changes to the node's network tables and proxy configuration, sent after the node-specific changes.
@@ -35,7 +35,7 @@ impl From<AssignmentUpdate> for SplicedAssignments {
 
 /// The assignments sent to a node in this session.
 #[derive(Debug, Default)]
-pub(crate) struct SentAssignments {
+pub struct SentAssignments {
     /// The assignments specific to this node.
     node_assignments: Assignments,
     /// The store version at which `node_assignments` was computed. 0 forces a recomputation.
@@ -54,7 +54,7 @@ pub(crate) struct SentAssignments {
 
 impl SentAssignments {
     /// Whether nothing was sent yet, so that the next update is the complete set.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.sequence == 0
     }
 
@@ -67,7 +67,7 @@ impl SentAssignments {
     }
 
     /// The next update that brings the node in line with `tables`, or its first part; `None` if the node is up to date.
-    pub(crate) fn compute_next_update(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
+    pub fn compute_next_update(&mut self, tables: &Tables, node_id: &str) -> Option<AssignmentUpdate> {
         let mut changes = Vec::new();
         if self.has_more || self.computed_at == 0 || self.computed_at < tables.node_assignments_version(node_id) {
             changes = self.diff_node_assignments(tables.node_specific_assignments(node_id));
@@ -154,8 +154,9 @@ impl SentAssignments {
 mod tests {
     use std::sync::Arc;
 
+    use skep_cluster_model::{AssignedBlob, Task, TaskState, TaskStatus};
+
     use super::*;
-    use crate::model::{AssignedBlob, Task, TaskState, TaskStatus};
 
     fn set(tasks: &[(&str, TaskState, TaskState)]) -> Assignments {
         let assignment = |(id, desired, observed): &(&str, TaskState, TaskState)| {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::store::{DebounceBypass, View};
+use skep_cluster_store::{DebounceBypass, View};
 
 /// The number of batches that wait only `FAST_DELAY` instead of `BATCH_DELAY` after an idle period or a service change. This keeps a single
 /// task from waiting the full delay at each state transition.
@@ -42,9 +42,11 @@ impl Debouncer {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::Node;
+    use skep_cluster_store::testing::MemoryStore;
+    use skep_cluster_store::{Store, create};
+
     use super::*;
-    use crate::model::Node;
-    use crate::store::{MemoryStore, Store, create};
 
     #[test]
     fn debouncer_uses_short_delay_after_a_pause_and_long_delay_under_load() {

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::join_all;
+use skep_cluster_model::{NodeId, Task};
 use tokio::sync::watch;
 
 use super::Shared;
 use super::tables::Table;
-use crate::model::{NodeId, Task};
 
 /// The maximum number of unacknowledged assignment sets tracked per node. Further sets are merged into the last one.
 const PENDING_SETS_MAX: usize = 256;

@@ -3,10 +3,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use skep_cluster_transport::Caller;
 use tonic::Status;
 
 use super::Shared;
-use crate::transport::Caller;
 
 /// When a node registers from a new IP address, the leader checks at this interval whether its session from the old address has ended. The
 /// interval is much shorter than the time that a node has to reconnect. In milliseconds, before `scaled_millis` is applied.

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::Itertools;
-use skep_common::names::short_id;
-use skep_common::template;
-
-use crate::model::{
+use skep_cluster_model::{
     Assignment, Assignments, Attachment, EndpointMode, NetworkEndpoint, NetworkId, NetworkService, Node, Service, Task,
     TaskState, UpdateState,
 };
+use skep_cluster_store::{ChangedObjects, View};
+use skep_common::names::short_id;
+use skep_common::template;
+
 use crate::routes::serving_port;
-use crate::store::{ChangedObjects, View};
 
 /// The size limit for a hostname template, because it is parsed again for each task. Tasks with a longer template get no DNS name from it.
 const TEMPLATE_BYTES_MAX: usize = 4096;

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_api::{self as api, SessionMessage, SplicedAssignments};
+use skep_cluster_model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -12,8 +14,6 @@ use super::assignments::SentAssignments;
 use super::debounce::Debouncer;
 use super::sessions::Session;
 use super::tables::{AffectedNodes, ClusterSettings, Directory, Tables};
-use crate::api::{self, SessionMessage, SplicedAssignments};
-use crate::model::{Assignment, AssignmentKey, Batch, Change, Node, NodeId};
 
 /// How often a node's sent assignments are compared with the current state, even if no change affects it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -166,7 +166,7 @@ pub(super) async fn stream_session_messages(
         let Some(node) = tables.view().nodes().get(node_id) else {
             dispatcher_state.sessions.remove_node_session(node_id);
             // The node may have closed the stream already.
-            let _ = sender.send(Err(Status::not_found(crate::error::node_removed_message(node_id)))).await;
+            let _ = sender.send(Err(Status::not_found(skep_cluster_model::error::node_removed_message(node_id)))).await;
             return;
         };
         let is_usage_watched = *usage_watchers.borrow_and_update() > 0;

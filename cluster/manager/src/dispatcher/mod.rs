@@ -4,7 +4,7 @@
 //! A new [`Dispatcher`] is created each time this manager becomes leader; its streams end when the manager stops leading. **A node gets and
 //! reports its own tasks only:** the caller is identified by its certificate ([`Caller`]).
 
-pub(crate) mod assignments;
+pub mod assignments;
 mod debounce;
 mod drains;
 mod duplicate_node;
@@ -13,8 +13,8 @@ mod feeds;
 mod nodes;
 mod proxy;
 mod sessions;
-pub(crate) mod status;
-pub(crate) mod tables;
+pub mod status;
+pub mod tables;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -25,7 +25,22 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use prost::Message;
+use skep_cluster_api::{
+    self as api, AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse,
+    HeartbeatRequest, HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse,
+    SplicedAssignments, TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
+};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::streams::StreamTasks;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{
+    Cluster, HEARTBEAT_DEFAULT, NODE_PORT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX,
+    TaskId, TaskReport, TaskStatus, is_usable_data_path_address, version,
+};
+use skep_cluster_store::Store;
+use skep_cluster_transport::{Caller, ConnectionLiveness, LogThrottle, Peer, Peers};
 use skep_common::duration::nanoseconds;
+use skep_common::error::NODE_RESTART_PENDING;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,24 +49,8 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument;
 
 use self::debounce::Debouncer;
-use crate::api;
-use crate::api::{
-    AppliedRequest, AppliedResponse, AssignmentsRequest, DrainedRequest, DrainedResponse, HeartbeatRequest,
-    HeartbeatResponse, SessionMessage, SessionRequest, SignOffRequest, SignOffResponse, SplicedAssignments,
-    TellUsageRequest, TellUsageResponse, UpdateTaskStatusRequest, UpdateTaskStatusResponse,
-};
-use crate::env::AgentEnv;
-use crate::model::{
-    Cluster, HEARTBEAT_DEFAULT, NODE_PORT, NetworkReport, Node, NodeCondition, NodeId, NodeState, SPEC_BYTES_MAX,
-    TaskId, TaskReport, TaskStatus, is_usable_data_path_address,
-};
-use crate::node_reports::NodeReports;
-use crate::store::Store;
-use crate::streams::StreamTasks;
-use crate::timing::Timing;
-use crate::transport::{Caller, ConnectionLiveness, LogThrottle, Peer, Peers};
+use crate::status::node_reports::NodeReports;
 use crate::usage::UsageHub;
-use crate::version;
 use drains::ApplyProgress;
 use nodes::{NodeChanges, reported_condition, set_node_state};
 use sessions::Sessions;
@@ -67,11 +66,11 @@ const MASS_FAILURE_MESSAGE: &str =
 const STREAM_DEPTH: usize = 4;
 
 /// Checks whether nodes are silent because this manager was unreachable.
-pub(crate) type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+pub type UnreachabilityCheck = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// The dispatcher's gRPC service. It is cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Dispatcher {
+pub struct Dispatcher {
     shared: Arc<Shared>,
 }
 
@@ -98,7 +97,7 @@ struct Shared {
 
 impl Dispatcher {
     /// Creates a dispatcher over `store`. It runs until `stop_token` is cancelled, when this manager stops leading.
-    pub(crate) fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop_token: CancellationToken) -> Self {
+    pub fn new(store: Arc<dyn Store>, timing: Timing, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
@@ -123,35 +122,35 @@ impl Dispatcher {
     }
 
     /// Sets the check that runs before any node is marked as down.
-    pub(crate) fn with_unreachability_check(self, check: UnreachabilityCheck) -> Self {
+    pub fn with_unreachability_check(self, check: UnreachabilityCheck) -> Self {
         self.shared.unreachability_check.get_or_init(|| check);
         self
     }
 
     /// Sets the network through which the dispatcher probes the host of a disconnected node.
-    pub(crate) fn with_peers(self, peers: Arc<Peers>) -> Self {
+    pub fn with_peers(self, peers: Arc<Peers>) -> Self {
         self.shared.peers.get_or_init(|| peers);
         self
     }
 
     /// Where task resource usage is published for watching clients.
-    pub(crate) fn usage_watchers(&self) -> UsageHub {
+    pub fn usage_watchers(&self) -> UsageHub {
         self.shared.usage_hub.clone()
     }
 
     /// What the nodes report about their health.
-    pub(crate) fn node_reports(&self) -> NodeReports {
+    pub fn node_reports(&self) -> NodeReports {
         self.shared.node_reports.clone()
     }
 
     /// The nodes' CPU loads, in quarters of their CPUs.
-    pub(crate) fn node_cpu_loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
+    pub fn node_cpu_loads(&self) -> Arc<BTreeMap<NodeId, u32>> {
         self.shared.loads.snapshot()
     }
 
     /// Watches heartbeats and commits the nodes' reports until `stop`. `unreachable_leader` yields the previous leader once it is known to
     /// be unreachable. That node gets no grace period, unlike the others, which have to find this leader first.
-    pub(crate) async fn run(&self, unreachable_leader: impl Future<Output = Option<NodeId>>) {
+    pub async fn run(&self, unreachable_leader: impl Future<Output = Option<NodeId>>) {
         let dispatcher_state = &self.shared;
         let monitor_nodes = async {
             let restarting_nodes = dispatcher_state.require_nodes_to_reregister().await;
@@ -230,7 +229,7 @@ impl Shared {
         });
         if let Err(error) = mark_unknown.await {
             tracing::debug!(
-                error = crate::error::format_error_chain(&error),
+                error = skep_cluster_model::error::format_error_chain(&error),
                 "cannot set the status of nodes to unknown"
             );
         }
@@ -249,7 +248,8 @@ impl Shared {
     async fn watch_heartbeats(&self) {
         let clock = self.env.clock.as_ref();
         loop {
-            let next_deadline = crate::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
+            let next_deadline =
+                skep_cluster_model::liveness::step("its check of the heartbeats", self.expire_silent_nodes()).await;
             clock
                 .sleep(next_deadline.map_or(TICK_INTERVAL, |deadline| {
                     deadline.saturating_duration_since(clock.instant()).min(TICK_INTERVAL)
@@ -288,7 +288,7 @@ impl Shared {
         });
         if let Err(error) = mark_unknown.await {
             tracing::debug!(
-                error = crate::error::format_error_chain(&error),
+                error = skep_cluster_model::error::format_error_chain(&error),
                 "cannot set the status of nodes to unknown"
             );
         }
@@ -322,7 +322,7 @@ impl Shared {
             // No quorum now; the next leader restarts the timeouts.
             Err(error) => {
                 tracing::warn!(
-                    error = crate::error::format_error_chain(&error),
+                    error = skep_cluster_model::error::format_error_chain(&error),
                     "cannot mark nodes that missed their heartbeats as down"
                 );
                 self.sessions.await_node_registration(expired_nodes.iter(), self.heartbeat_period());
@@ -364,7 +364,7 @@ impl Shared {
         match node_update.await {
             Err(error) if is_not_ready => Err(Status::unavailable(error.to_string())),
             Err(error) => {
-                tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "a network report is not stored");
+                tracing::debug!(node.id = %id, error = skep_cluster_model::error::format_error_chain(&error), "a network report is not stored");
                 Ok(())
             }
             Ok(()) => Ok(()),
@@ -407,7 +407,7 @@ impl Shared {
             node.set_condition(NodeCondition::Restarting, Node::RESTARTING_MESSAGE)
         });
         if let Err(error) = record_restart.await {
-            tracing::debug!(node.id = %id, error = crate::error::format_error_chain(&error), "cannot record the agent restart; a new \
+            tracing::debug!(node.id = %id, error = skep_cluster_model::error::format_error_chain(&error), "cannot record the agent restart; a new \
                          leader will not wait for the node");
         }
     }
@@ -517,7 +517,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         }
         let store = self.shared.store.as_ref();
         if !store.view().nodes().contains_key(&caller.node_id) {
-            return Err(Status::not_found(crate::error::node_removed_message(&caller.node_id)));
+            return Err(Status::not_found(skep_cluster_model::error::node_removed_message(&caller.node_id)));
         }
         let description =
             request.description.clone().or_else(|| store.view().node(&caller.node_id)?.description.clone());
@@ -643,7 +643,7 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
         }
         let measured_tasks = usage::autoscaled_task_ids(&view, &caller.node_id);
         let condition = match restart_pending && disk_error.is_empty() {
-            true => (NodeCondition::RestartPending, Node::RESTART_PENDING.to_owned()),
+            true => (NodeCondition::RestartPending, NODE_RESTART_PENDING.to_owned()),
             false => reported_condition(condition, &disk_error),
         };
         self.shared.record_heartbeat(&caller.node_id, network_report, condition).await?;
@@ -747,9 +747,11 @@ impl api::dispatcher_server::Dispatcher for Dispatcher {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::Task;
+    use skep_cluster_store::create;
+    use skep_cluster_store::testing::MemoryStore;
+
     use super::*;
-    use crate::model::Task;
-    use crate::store::{MemoryStore, create};
 
     #[test]
     fn heartbeat_period_scales_with_the_timing_factor() {
@@ -783,7 +785,8 @@ mod tests {
 
     #[test]
     fn oversized_task_status_is_truncated_but_keeps_its_state() {
-        let failed = |err: String| TaskStatus { state: crate::model::TaskState::Failed, err, ..TaskStatus::default() };
+        let failed =
+            |err: String| TaskStatus { state: skep_cluster_model::TaskState::Failed, err, ..TaskStatus::default() };
         assert_eq!(truncate_oversized_task_status(failed("why".into()).into()), failed("why".into()));
         let truncated = truncate_oversized_task_status(failed("x".repeat(1 << 20)).into());
         assert_eq!(truncated, failed("the status reported by its node exceeds 524288 bytes".into()));

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use skep_cluster_model::{Node, NodeCondition, NodeId, NodeState};
+use skep_cluster_store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_into_transactions, update};
 use tokio::sync::{Notify, oneshot};
-
-use crate::model::{Node, NodeCondition, NodeId, NodeState};
-use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, batch_into_transactions, update};
 
 type Change = Box<dyn Fn(&mut Node) + Send + Sync>;
 
@@ -143,9 +142,10 @@ pub(super) fn reported_condition(condition: Option<i32>, error: &str) -> (NodeCo
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
+    use skep_cluster_store::create;
+    use skep_cluster_store::testing::MemoryStore;
 
     use super::*;
-    use crate::store::{MemoryStore, create};
 
     #[tokio::test]
     async fn concurrent_node_updates_are_batched_into_few_raft_entries() {

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::future::join_all;
+use skep_cluster_api::{ProxyOptions, RouteCertificate};
+use skep_cluster_model::{Assignment, Assignments, Blob, ProxySpec};
+use skep_cluster_store::{ChangedObjects, View};
 use skep_routes::config::{Entry, FALLBACK_HOST, ServiceRoutes, Settings};
 use skep_routes::{Middleware, Redacted, Resolved, Tls};
 
 use super::Dispatcher;
-use crate::api::{ProxyOptions, RouteCertificate};
-use crate::certificates::{self, Proxies, fallback_certificate};
-use crate::model::{Assignment, Assignments, Blob, ProxySpec};
 use crate::routes::RouteResolver;
+use crate::routes::certificates::{self, Proxies, fallback_certificate};
 use crate::routes::roots::roots_from_secret;
 use crate::routes::secrets::{find_secret, secret_data, users_from_secret};
-use crate::store::{ChangedObjects, View};
 
 /// Milliseconds between checks whether any proxy is connected.
 const PROXY_POLL_MS: u64 = 500;

@@ -2,20 +2,21 @@
 
 use futures::FutureExt;
 use prost::Message;
+use skep_cluster_api::{AssignmentsMessage, SplicedAssignments, StoreAction};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{
+    AssignmentKey, Batch, BlobKind, BlobVersion, Change, Cluster, Node, NodeAvailability, NodeDescription, NodeState,
+    Service,
+};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{Store, create, update};
 use tokio_util::sync::CancellationToken;
 
 use super::super::assignments::SentAssignments;
 use super::super::drains::ApplyProgress;
 use super::super::tables::{AffectedNodes, Directory};
 use super::*;
-use crate::api::{AssignmentsMessage, SplicedAssignments, StoreAction};
-use crate::env::AgentEnv;
-use crate::model::{
-    AssignmentKey, Batch, BlobKind, BlobVersion, Change, Cluster, Node, NodeAvailability, NodeDescription, NodeState,
-    Service,
-};
-use crate::store::{MemoryStore, Store, create, update};
-use crate::timing::Timing;
 
 const USERS: &str = "ada:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=\n";
 
@@ -47,7 +48,11 @@ impl Swarm {
             })
         };
         let mut swarm = Self { store: Arc::default(), directory: Directory::default(), sent: BTreeMap::new() };
-        swarm.commit(vec![create(cluster), node("edge", crate::version::LEVEL), node("inner", crate::version::LEVEL)]);
+        swarm.commit(vec![
+            create(cluster),
+            node("edge", skep_cluster_model::version::LEVEL),
+            node("inner", skep_cluster_model::version::LEVEL),
+        ]);
         swarm.commit(vec![create(service), certificate("a.localhost"), certificate("unused.localhost")]);
         swarm
     }
@@ -129,7 +134,14 @@ async fn dispatcher_waits_for_proxy_while_its_agent_restarts() {
         let (period, progress) = (shared.heartbeat_period(), ApplyProgress::default());
         shared
             .sessions
-            .register_node_session(&node, &stop, period, progress, crate::version::LEVEL, Default::default())
+            .register_node_session(
+                &node,
+                &stop,
+                period,
+                progress,
+                skep_cluster_model::version::LEVEL,
+                Default::default(),
+            )
             .unwrap()
     };
     let mut waiting = std::pin::pin!(shared.wait_for_proxy(&node, 2));

@@ -5,16 +5,16 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use skep_cluster_model::NodeId;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::ConnectionLiveness;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::drains::ApplyProgress;
 use super::tables::AffectedNodes;
-use crate::env::AgentEnv;
-use crate::model::NodeId;
-use crate::timing::Timing;
-use crate::transport::ConnectionLiveness;
 
 /// The number of missed heartbeat periods after which a node is DOWN.
 pub(super) const MISSED_HEARTBEATS_MAX: u32 = 3;
@@ -507,8 +507,9 @@ impl Sessions {
 mod tests {
     use std::sync::Arc;
 
+    use skep_cluster_model::env::{ManualClock, SystemRng};
+
     use super::*;
-    use crate::env::{ManualClock, SystemRng};
 
     const PERIOD: Duration = Duration::from_secs(5);
     const TIMEOUT: Duration = Duration::from_secs(1);

@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::{Task, TaskCause, TaskId, TaskReason, TaskReport, blob_references};
+use skep_cluster_store::{ProposeError, Store, View, batch_into_transactions, update};
 use tokio::sync::{Notify, oneshot};
 use tonic::Status;
-
-use crate::env::Clock;
-use crate::model::{Task, TaskCause, TaskId, TaskReason, TaskReport, blob_references};
-use crate::store::{ProposeError, Store, View, batch_into_transactions, update};
 
 /// The maximum number of reports in one transaction.
 const BATCH: usize = 200;
@@ -17,7 +16,7 @@ const VOLUME_NAME_BYTES_MAX: usize = 255;
 
 /// Reports that wait to be committed.
 #[derive(Debug, Default)]
-pub(crate) struct TaskStatusQueue {
+pub struct TaskStatusQueue {
     waiting: Mutex<Waiting>,
     /// Signals that reports are pending.
     pub arrived: Notify,
@@ -30,7 +29,7 @@ struct Waiting {
 }
 
 /// The task with its node's report applied, or `None` if that changes nothing.
-pub(crate) fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Option<Task> {
+pub fn apply_report(task: &Task, report: &TaskReport, now_ns: i64) -> Option<Task> {
     // The stored error may lack its cause.
     let is_same_error = !task.status.err.is_empty() && task.status.err == report.status.err;
     let has_new_cause = is_same_error && report.cause.is_some() && report.cause != task.error_cause();
@@ -62,7 +61,7 @@ pub(super) fn parse_cause(reason: &str, volume: String) -> Option<TaskCause> {
 
 impl TaskStatusQueue {
     /// Queues task status reports. The returned channel receives the result when they are committed.
-    pub(crate) fn enqueue_reports(
+    pub fn enqueue_reports(
         &self,
         reports: impl IntoIterator<Item = (TaskId, TaskReport)>,
     ) -> oneshot::Receiver<Result<(), Status>> {
@@ -81,7 +80,7 @@ impl TaskStatusQueue {
     }
 
     /// Commits all pending reports and responds to their senders.
-    pub(crate) async fn commit_pending_reports(&self, store: &dyn Store, clock: &dyn Clock) {
+    pub async fn commit_pending_reports(&self, store: &dyn Store, clock: &dyn Clock) {
         let Waiting { newest: newest_reports, waiters } =
             std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
         let commit_result = commit_task_statuses(store, clock, newest_reports).await;
@@ -118,7 +117,7 @@ async fn commit_task_statuses(
                 Ok(_) => processed_ids.extend(ids.into_iter().take(transaction.units)),
                 Err(ProposeError::Conflict(_)) => {}
                 Err(error @ ProposeError::TooLarge { .. }) if transaction.units == 1 => {
-                    tracing::error!(task.id = %first_id, error = crate::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
+                    tracing::error!(task.id = %first_id, error = skep_cluster_model::error::format_error_chain(&error), "dropped a task status report that is too large to commit");
                     processed_ids.insert(first_id);
                 }
                 Err(error) => return Err(Status::unavailable(error.to_string())),
@@ -130,10 +129,11 @@ async fn commit_task_statuses(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::{TaskState, TaskStatus};
+    use skep_cluster_store::testing::MemoryStore;
+    use skep_cluster_store::{TRANSACTION_BYTES_MAX, create};
+
     use super::*;
-    use crate::model::{TaskState, TaskStatus};
-    use crate::store::TRANSACTION_BYTES_MAX;
-    use crate::store::{MemoryStore, create};
 
     fn status(state: TaskState) -> TaskStatus {
         TaskStatus { state, ..TaskStatus::default() }
@@ -171,7 +171,7 @@ mod tests {
         let report = TaskStatus { err, ..status(TaskState::Failed) };
         commit_task_statuses(
             &store,
-            &crate::env::SystemClock,
+            &skep_cluster_model::env::SystemClock,
             (0..8).map(|index| (format!("t{index}").into(), report.clone().into())).collect(),
         )
         .await

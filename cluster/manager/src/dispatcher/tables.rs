@@ -20,15 +20,15 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
-
-use super::entries::{build_network_entries, node_name, node_reachability, strip_prefix_len};
-use super::proxy::ProxyConfig;
-use crate::api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
-use crate::model::{
+use skep_cluster_api::{AssignmentsMessage, EncodedChanges, ManagerPeer};
+use skep_cluster_model::{
     AssignedNetwork, Assignment, AssignmentKey as Key, Assignments, BlobId, Change, IpamConfig, Network, NetworkId,
     NetworkKey, Node, NodeId, RootCa, Task, TaskId, TaskState, blob_references, proxy_node_filter,
 };
-use crate::store::{ChangeLog, ChangedObjects, View};
+use skep_cluster_store::{ChangeLog, ChangedObjects, View};
+
+use super::entries::{build_network_entries, node_name, node_reachability, strip_prefix_len};
+use super::proxy::ProxyConfig;
 
 /// The minimum capacity of a table's change log. A larger table logs as many changes as it has entries: beyond that, a full comparison is
 /// as fast.
@@ -37,7 +37,7 @@ const RECENT_MIN: usize = 1 << 12;
 /// A versioned map of entries that the leader sends to several nodes. It holds either the endpoints and services of one network, or the
 /// HTTP proxy configuration. Cloning is cheap because clones share the entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Table {
+pub struct Table {
     /// The version of the swarm state store at which `entries` last changed.
     version: u64,
     entries: OrdMap<Key, Assignment>,
@@ -111,7 +111,7 @@ impl Table {
     }
 
     /// The changes to send to a node that has `previous_table`, an earlier state of this table, or no table yet; `None` if nothing differs.
-    pub(crate) fn changes_since(&self, previous_table: Option<&Self>) -> Option<EncodedChanges> {
+    pub fn changes_since(&self, previous_table: Option<&Self>) -> Option<EncodedChanges> {
         let changes = match previous_table {
             Some(previous_table) if previous_table.version == self.version => return None,
             Some(previous_table) => {
@@ -197,7 +197,7 @@ impl ClusterSettings {
 /// A snapshot of all the state that the leader distributes to nodes, taken at one version of the swarm state store. Cloning is cheap
 /// because clones share the data.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tables {
+pub struct Tables {
     view: Arc<View>,
     common: Arc<ClusterSettings>,
     by_network: OrdMap<NetworkId, Table>,
@@ -224,7 +224,7 @@ impl Tables {
     }
 
     /// The endpoints and services of a network.
-    pub(crate) fn network_table(&self, network: &str) -> Option<&Table> {
+    pub fn network_table(&self, network: &str) -> Option<&Table> {
         self.by_network.get(network)
     }
 
@@ -304,7 +304,7 @@ impl Tables {
 
 /// The nodes that a change affects.
 #[derive(Debug, PartialEq)]
-pub(crate) enum AffectedNodes {
+pub enum AffectedNodes {
     /// Every node.
     All,
     /// Only the listed nodes need an update. The set may include nodes that were removed from the swarm or are not connected.
@@ -314,7 +314,7 @@ pub(crate) enum AffectedNodes {
 /// Maintains the state that the leader distributes to nodes (`Tables`), and the indexes used to find which nodes must be notified of a
 /// store change.
 #[derive(Debug, Default)]
-pub(crate) struct Directory {
+pub struct Directory {
     tables: Tables,
     /// The tasks that mount each secret or config.
     users: BTreeMap<BlobId, BTreeSet<TaskId>>,
@@ -323,7 +323,7 @@ pub(crate) struct Directory {
 
 impl Directory {
     /// Builds the tables and index from `view`.
-    pub(crate) fn new(view: Arc<View>) -> Self {
+    pub fn new(view: Arc<View>) -> Self {
         let mut directory = Self::default();
         let all_objects = ChangedObjects::all(&view);
         directory.tables.base_version = view.version();
@@ -332,12 +332,12 @@ impl Directory {
     }
 
     /// Returns a snapshot of the assignment tables to send to the nodes.
-    pub(crate) fn tables(&self) -> Tables {
+    pub fn tables(&self) -> Tables {
         self.tables.clone()
     }
 
     /// Advances to `view` and returns the affected nodes. A view that is not newer changes nothing.
-    pub(crate) fn advance_to_view(&mut self, view: Arc<View>) -> AffectedNodes {
+    pub fn advance_to_view(&mut self, view: Arc<View>) -> AffectedNodes {
         let current_version = self.tables.view.version();
         if view.version() <= current_version {
             return AffectedNodes::Nodes(BTreeSet::new());

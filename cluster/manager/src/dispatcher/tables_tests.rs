@@ -1,15 +1,15 @@
 //! Tests that incremental updates give each node the same assignments as a new leader would.
 
 use proptest::prelude::*;
-
-use super::super::assignments::SentAssignments;
-use super::*;
-use crate::api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
-use crate::model::{
+use skep_cluster_api::{ObjectKind, SplicedAssignments, StoreAction, StoreTransaction, object};
+use skep_cluster_model::{
     Annotations, Attachment, Batch, Blob, BlobReference, BlobVersion, NetworkAttachment, NetworkAttachmentSpec, Node,
     NodeAttachment, NodeDescription, NodeState, Service, TaskStatus,
 };
-use crate::store::{create, remove, update};
+use skep_cluster_store::{create, remove, update};
+
+use super::super::assignments::SentAssignments;
+use super::*;
 
 fn commit(view: &mut Arc<View>, actions: Vec<StoreAction>) {
     let mut next = View::clone(view);
@@ -175,7 +175,7 @@ fn node_is_assigned_only_secrets_its_tasks_may_need() {
 }
 
 /// Creates the object, or replaces the one with the same ID.
-fn put(view: &View, object: impl Into<crate::api::Object>) -> StoreAction {
+fn put(view: &View, object: impl Into<skep_cluster_api::Object>) -> StoreAction {
     let mut object = object.into().object.unwrap();
     let stored = match &mut object {
         object::Object::Node(o) => view.nodes().get(o.id.as_str()).map(|old| (&mut o.meta, old.meta)),
@@ -467,9 +467,9 @@ fn assigned_network_includes_all_subnets() {
 #[test]
 fn dispatcher_sends_no_ports_for_virtual_ip_on_network_the_service_has_left() {
     let mut view = view(&[]);
-    let virtual_ips = vec![crate::model::VirtualIp { network_id: "net".into(), address: "10.0.1.9/24".into() }];
-    let ports = vec![crate::model::PortConfig { published_port: 8080, target_port: 80, ..Default::default() }];
-    let endpoint = Some(crate::model::Endpoint { ports, virtual_ips, ..Default::default() });
+    let virtual_ips = vec![skep_cluster_model::VirtualIp { network_id: "net".into(), address: "10.0.1.9/24".into() }];
+    let ports = vec![skep_cluster_model::PortConfig { published_port: 8080, target_port: 80, ..Default::default() }];
+    let endpoint = Some(skep_cluster_model::Endpoint { ports, virtual_ips, ..Default::default() });
     commit(&mut view, vec![create(Service { id: "back".into(), endpoint, ..Service::default() })]);
     let has_ports =
         |assignment: &Assignment| matches!(assignment, Assignment::Service(service) if !service.ports.is_empty());
@@ -511,7 +511,7 @@ fn task_dns_names_include_expanded_hostname() {
 
 #[test]
 fn dns_round_robin_service_stays_resolvable_on_old_network_until_update_ends() {
-    use crate::model::{EndpointMode, UpdateState, UpdateStatus};
+    use skep_cluster_model::{EndpointMode, UpdateState, UpdateStatus};
 
     let is_named = |state: Option<UpdateState>| {
         let update_status = state.map(|state| UpdateStatus { state, ..UpdateStatus::default() });
@@ -532,7 +532,7 @@ fn dns_round_robin_service_stays_resolvable_on_old_network_until_update_ends() {
 
 #[test]
 fn task_without_hostname_resolves_by_container_id() {
-    use crate::model::ContainerStatus;
+    use skep_cluster_model::ContainerStatus;
 
     let names = |state: TaskState, hostname: &str| {
         let mut view = view(&[("a", state, TaskState::Running)]);

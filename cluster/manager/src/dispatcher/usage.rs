@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_cluster_api::TaskUsage;
+use skep_cluster_model::{Load, Mode, NodeId, Service, TaskId};
+use skep_cluster_store::{ProposeError, ServiceGroup, View, update};
+
 use super::Shared;
-use crate::api::TaskUsage;
-use crate::model::{Load, Mode, NodeId, Service, TaskId};
-use crate::store::{ProposeError, ServiceGroup, View, update};
 use crate::usage::filter_usage_by_node;
 
 /// The number of heartbeat periods between two evaluations of the autoscaler.
@@ -81,7 +82,7 @@ impl Shared {
                     Ok(_) | Err(ProposeError::Conflict(_)) => {}
                     Err(error) => {
                         tracing::warn!(
-                            service.id = %id, error = crate::error::format_error_chain(&error),
+                            service.id = %id, error = skep_cluster_model::error::format_error_chain(&error),
                             "cannot commit the autoscaler's new replica count"
                         );
                     }
@@ -107,10 +108,11 @@ fn compute_autoscaled_services(view: &View, usages: &BTreeMap<TaskId, TaskUsage>
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::Node;
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::Node;
-    use crate::store::create;
 
     #[test]
     fn dispatcher_ignores_the_cpu_load_reported_by_a_removed_node() {

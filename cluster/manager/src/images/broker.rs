@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tonic::{Request, Response, Status};
-
-use super::locations::{IMAGES_MAX, ImageLocations};
-use super::pinned_image_digest;
-use crate::api::{
+use skep_cluster_api::{
     AuthorizeImageRequest, AuthorizeImageResponse, ImagePlaces, ImageSource, ListImagesRequest, ListImagesResponse,
     MountType, SeekImageRequest, SeekImageResponse, ServiceImages, TellImagesRequest, TellImagesResponse,
     images_server,
 };
-use crate::env::Clock;
-use crate::model::constraints::normalize_architecture;
-use crate::model::{ContainerSpec, Node, NodeId, NodeRole};
-use crate::raft::RaftNode;
-use crate::store::{Store, View};
-use crate::transport::Caller;
+use skep_cluster_model::constraints::normalize_architecture;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::{ContainerSpec, Node, NodeId, NodeRole};
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::Caller;
+use tonic::{Request, Response, Status};
+
+use super::locations::{IMAGES_MAX, ImageLocations};
+use super::pinned_image_digest;
 
 /// How long a new leader waits for the managers' first reports, before which it cannot know that an image has no registry.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `Images` gRPC service; cheap to clone. Created each time this manager becomes leader: nodes report again to
 /// every new leader.
 #[derive(Clone)]
-pub(crate) struct Broker {
+pub struct Broker {
     store: Arc<dyn Store>,
     clock: Arc<dyn Clock>,
     locations: Arc<Mutex<ImageLocations>>,
@@ -37,13 +37,13 @@ pub(crate) struct Broker {
 
 impl Broker {
     /// Creates a broker backed by the leader's store.
-    pub(crate) fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Self {
         Self { store, created_at: clock.instant(), clock, locations: Arc::default(), raft: None }
     }
 
     /// Makes the broker confirm Raft leadership before each response that lets a node remove images, because a deposed leader may not know
     /// all services.
-    pub(crate) fn with_read_barrier(self, raft: Arc<RaftNode>) -> Self {
+    pub fn with_read_barrier(self, raft: Arc<RaftNode>) -> Self {
         Self { raft: Some(raft), ..self }
     }
 
@@ -74,7 +74,7 @@ impl Broker {
     }
 
     /// The nodes that have reported having a task's image.
-    pub(crate) fn nodes_with_image(&self, image: &str) -> BTreeSet<NodeId> {
+    pub fn nodes_with_image(&self, image: &str) -> BTreeSet<NodeId> {
         let Some(digest) = pinned_image_digest(image) else { return BTreeSet::new() };
         self.lock_image_locations().holders_and_downloaders(digest).0.into_iter().cloned().collect()
     }
@@ -292,11 +292,15 @@ impl images_server::Images for Broker {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::env::SystemClock;
+    use skep_cluster_model::{
+        Mount, NodeDescription, NodeState, Platform, Service, ServiceSpec, Task, TaskSpec, TaskState,
+    };
+    use skep_cluster_store::testing::MemoryStore;
+    use skep_cluster_store::{create, update};
+
     use super::images_server::Images as _;
     use super::*;
-    use crate::env::SystemClock;
-    use crate::model::{Mount, NodeDescription, NodeState, Platform, Service, ServiceSpec, Task, TaskSpec, TaskState};
-    use crate::store::{MemoryStore, create, update};
 
     fn from<T>(node: &str, message: T) -> Request<T> {
         let mut request = Request::new(message);

@@ -9,6 +9,17 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use futures::future::join_all;
 use futures::stream::{BoxStream, StreamExt};
+use skep_cluster_api::images_client::ImagesClient;
+use skep_cluster_api::layers_server::{Layers, LayersServer};
+use skep_cluster_api::{
+    AuthorizeImageRequest, FetchLayerRequest, ImageSource, LayerPart, SeekImageRequest, SeekImageResponse,
+    ServiceImages, SessionMessage, TellImagesRequest,
+};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf, ImageSources};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NODE_PORT, NodeId, NodeRole};
+use skep_cluster_transport::{self as transport, ConnectionKind, Managers, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -17,18 +28,6 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::peer::Peer;
-use crate::api::images_client::ImagesClient;
-use crate::api::layers_server::{Layers, LayersServer};
-use crate::api::{
-    AuthorizeImageRequest, FetchLayerRequest, ImageSource, LayerPart, SeekImageRequest, SeekImageResponse,
-    ServiceImages, SessionMessage, TellImagesRequest,
-};
-use crate::env::Clock;
-use crate::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf, ImageSources};
-use crate::model::{NODE_PORT, NodeId, NodeRole};
-use crate::timing::Timing;
-use crate::transport;
-use crate::transport::{ConnectionKind, Managers, Tls};
 
 /// Maximum number of concurrent blob uploads.
 const UPLOADS_MAX: usize = 64;
@@ -48,7 +47,7 @@ const RETRY_PAUSE_MS: u64 = 500;
 
 /// A node's state for exchanging images with peers. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ImageExchange {
+pub struct ImageExchange {
     shared: Arc<Shared>,
 }
 
@@ -67,7 +66,7 @@ struct Shared {
 
 impl ImageExchange {
     /// Creates the peer-to-peer image sharing state for the images in `store`, using this node's certificate.
-    pub(crate) fn new(
+    pub fn new(
         store: Arc<dyn ImageShelf>,
         managers: Arc<Managers>,
         tls: Arc<Tls>,
@@ -92,7 +91,7 @@ impl ImageExchange {
 
     /// Serves other nodes at the data path address `addr` until `stop_token`, and reports the local images to each leader.
     /// The routes in `other_routes` are served on the same port.
-    pub(crate) async fn serve_and_report_images(
+    pub async fn serve_and_report_images(
         self,
         addr: &str,
         other_routes: Routes,
@@ -126,7 +125,7 @@ impl ImageExchange {
         };
         if let (Err(error), ()) = tokio::join!(server, image_reporter) {
             tracing::error!(
-                error = crate::error::format_error_chain(&error),
+                error = skep_cluster_model::error::format_error_chain(&error),
                 "the image server failed; other nodes cannot fetch images from this one"
             );
         }
@@ -255,9 +254,8 @@ impl Shared {
         }
         let connect_future = transport::channel_to_node(SocketAddr::new(ip, NODE_PORT), &node, &self.tls, self.timing);
         let channel = match self.clock.timeout(self.timing.scaled_millis(CONNECT_TIMEOUT_MS), connect_future).await {
-            Ok(connect_result) => {
-                connect_result.map_err(|error| unreachable_message(&crate::error::format_error_chain(&error)))?
-            }
+            Ok(connect_result) => connect_result
+                .map_err(|error| unreachable_message(&skep_cluster_model::error::format_error_chain(&error)))?,
             Err(timeout) => {
                 self.lock_timed_out_nodes().insert(node, self.clock.instant());
                 return Err(unreachable_message(&timeout.to_string()));
@@ -363,9 +361,9 @@ impl Layers for ImageExchange {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use skep_cluster_model::env::ManualClock;
 
     use super::*;
-    use crate::env::ManualClock;
 
     #[tokio::test]
     async fn image_server_retries_bind_until_port_is_free() {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use prost::Message;
+use skep_cluster_api::ImagePlaces;
+use skep_cluster_model::{NodeId, Platform};
 
 use super::pinned_image_digest;
-use crate::api::ImagePlaces;
-use crate::model::{NodeId, Platform};
 
 /// Maximum number of images tracked per node; the first ones reported are kept.
 pub(super) const IMAGES_MAX: usize = 500;

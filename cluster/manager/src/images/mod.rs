@@ -17,8 +17,9 @@ mod exchange;
 mod locations;
 mod peer;
 
-pub(crate) use broker::{Broker, needed_images};
-pub(crate) use exchange::ImageExchange;
+pub use broker::Broker;
+pub(crate) use broker::needed_images;
+pub use exchange::ImageExchange;
 
 /// The digest to which a task's image is pinned. An unpinned reference can resolve to a different image at any time, so
 /// it is not shared between nodes.

@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use skep_cluster_api::layers_client::LayersClient;
+use skep_cluster_api::{FetchLayerRequest, LayerPart};
+use skep_cluster_model::NodeId;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::ImagePeer;
+use skep_cluster_transport as transport;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
-
-use crate::api::layers_client::LayersClient;
-use crate::api::{FetchLayerRequest, LayerPart};
-use crate::env::Clock;
-use crate::executor::ImagePeer;
-use crate::model::NodeId;
-use crate::transport;
 
 /// A connection to a node that the leader returned as a source for one image.
 #[derive(Debug, Clone)]
@@ -73,9 +72,9 @@ async fn next_chunk((peer, mut chunks): Reading) -> io::Result<Option<(Bytes, Re
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use skep_cluster_model::env::ManualClock;
 
     use super::*;
-    use crate::env::ManualClock;
 
     #[tokio::test]
     async fn peer_blob_download_does_not_time_out_while_other_blobs_receive_data() {

@@ -9,6 +9,15 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use skep_cluster_api::{
+    self as api, ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage, TunnelPart,
+};
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::streams::StreamTasks;
+use skep_cluster_model::{LogBatch, LogOptions, NodeId, TaskId};
+use skep_cluster_store::Store;
+use skep_cluster_transport::Caller;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,19 +27,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::reader::{DEPTH, Lines, Reader, SubscriptionEvent};
 use super::target::LogTarget;
 use super::tunnels::{Parts, PendingTunnel};
-use crate::api::{
-    self, ListenSubscriptionsRequest, PublishLogsMessage, PublishLogsResponse, SubscriptionMessage, TunnelPart,
-};
-use crate::env::{AgentEnv, Clock};
-use crate::error::Error;
-use crate::model::{LogBatch, LogOptions, NodeId, TaskId};
-use crate::store::Store;
-use crate::streams::StreamTasks;
-use crate::transport::Caller;
 
 /// The capacity of each node's queue of log subscription requests. It is large because a client that stops following logs can send one
 /// close request per task.
-pub(crate) const NODE_DEPTH: usize = 1024;
+pub const NODE_DEPTH: usize = 1024;
 
 pub(super) type NodeSender = mpsc::Sender<Result<SubscriptionMessage, Status>>;
 
@@ -46,7 +46,7 @@ pub(super) struct Listener {
 
 /// The log broker's gRPC service. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LogBroker {
+pub struct LogBroker {
     pub(super) shared: Arc<Shared>,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Shared {
 
 impl LogBroker {
     /// Creates a broker over `store`. It runs until `stop_token` is cancelled, when this manager stops leading.
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, stop_token: CancellationToken) -> Self {
+    pub fn new(store: Arc<dyn Store>, env: AgentEnv, stop_token: CancellationToken) -> Self {
         Self {
             shared: Arc::new(Shared {
                 store,
@@ -81,7 +81,7 @@ impl LogBroker {
     }
 
     /// Waits for `stop`, then for all reader and publisher streams to end.
-    pub(crate) async fn wait_for_shutdown(&self) {
+    pub async fn wait_for_shutdown(&self) {
         self.shared.stop.cancelled().await;
         self.shared.streams.wait_or_abort_all().await;
     }
@@ -92,7 +92,7 @@ impl LogBroker {
     ///
     /// # Errors
     /// If there is no such service or task. The stream yields an error item if a node's logs are missing.
-    pub(crate) fn service_logs(
+    pub fn service_logs(
         &self,
         service_or_task: &str,
         options: LogOptions,
@@ -252,8 +252,8 @@ async fn wait_for_reader_closed(reader: Option<&mpsc::Sender<SubscriptionEvent>>
 
 impl LogBroker {
     /// The number of subscriptions that have a reader.
-    #[cfg(test)]
-    pub(crate) fn subscription_count(&self) -> usize {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn subscription_count(&self) -> usize {
         self.shared.lock_subscription_readers().len()
     }
 
@@ -294,10 +294,12 @@ impl LogBroker {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreAction;
+    use skep_cluster_model::{BrokerRequest, Service, Task, TaskState, TaskStatus};
+    use skep_cluster_store::create;
+    use skep_cluster_store::testing::MemoryStore;
+
     use super::*;
-    use crate::api::StoreAction;
-    use crate::model::{BrokerRequest, Service, Task, TaskState, TaskStatus};
-    use crate::store::{MemoryStore, create};
 
     type Orders = mpsc::Receiver<Result<SubscriptionMessage, Status>>;
 

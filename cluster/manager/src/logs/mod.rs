@@ -7,9 +7,9 @@ mod search_tests;
 mod target;
 mod tunnels;
 
-pub(crate) use broker::LogBroker;
-#[cfg(test)]
-pub(crate) use broker::NODE_DEPTH;
-pub(crate) use reader::LogOutput;
+pub use broker::LogBroker;
+#[cfg(any(test, feature = "testing"))]
+pub use broker::NODE_DEPTH;
+pub use reader::LogOutput;
 pub(crate) use target::LogTarget;
-pub(crate) use tunnels::Parts;
+pub use tunnels::Parts;

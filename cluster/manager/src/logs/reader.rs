@@ -12,15 +12,15 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
+use skep_cluster_api::LogSearch;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{BrokerRequest, LogOptions, NodeId, Task, TaskId, TaskLine, TaskState};
+use skep_cluster_store::View;
 use skep_common::ErrorKind;
 use tokio::sync::mpsc;
 
 use super::broker::{Listener, Shared};
 use super::target::LogTarget;
-use crate::api::LogSearch;
-use crate::error::Error;
-use crate::model::{BrokerRequest, LogOptions, NodeId, Task, TaskId, TaskLine, TaskState};
-use crate::store::View;
 
 /// Capacity, in messages, of the channels to a reader and from each node. A slow reader applies backpressure to the
 /// nodes.
@@ -39,7 +39,7 @@ const BATCH: usize = 512;
 
 /// An item of the log stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum LogOutput {
+pub enum LogOutput {
     /// A batch of log lines.
     Lines(Vec<TaskLine>),
     /// A message that explains why log lines are missing from this point on.

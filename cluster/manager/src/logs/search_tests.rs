@@ -5,16 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use skep_cluster_api::{LogMessage, LogSearch};
+use skep_cluster_model::env::{AgentEnv, ManualClock, SeededRng};
+use skep_cluster_model::{LogOptions, Node, Service, Task, TaskState, TaskStatus};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{Store, create};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::broker::Listener;
 use super::reader::SubscriptionEvent;
 use super::{LogBroker, LogOutput, LogTarget, NODE_DEPTH};
-use crate::api::{LogMessage, LogSearch};
-use crate::env::{AgentEnv, ManualClock, SeededRng};
-use crate::model::{LogOptions, Node, Service, Task, TaskState, TaskStatus};
-use crate::store::{MemoryStore, Store, create};
 
 /// The output of a search whose only node ignores it and sends lines of these times, or nothing at all.
 async fn search(search: LogSearch, tail: Option<u64>, times: Option<[i64; 2]>) -> String {
@@ -53,7 +54,7 @@ async fn search(search: LogSearch, tail: Option<u64>, times: Option<[i64; 2]>) -
         tokio::task::yield_now().await;
         clock.advance(Duration::from_secs(1));
     }
-    let describe = |item: Result<LogOutput, crate::error::Error>| match item {
+    let describe = |item: Result<LogOutput, skep_cluster_model::error::Error>| match item {
         Ok(LogOutput::Lines(lines)) => lines.iter().map(|it| it.line.timestamp_ns.to_string()).collect(),
         Ok(LogOutput::Notice(notice)) => notice,
         Err(error) => error.to_string(),

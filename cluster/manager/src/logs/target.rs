@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::error::Error;
-use crate::model::{Service, Task};
-use crate::store::View;
-use crate::store::releases::STACK_LABEL;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Service, Task};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::STACK_LABEL;
 
 #[derive(Debug, Clone)]
 pub(crate) enum LogTarget {

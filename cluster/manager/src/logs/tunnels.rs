@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use skep_cluster_api::TunnelPart;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{BrokerRequest, NodeId, TaskId, TunnelEnd};
 use skep_common::ErrorKind;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::broker::{LogBroker, NodeSender};
-use crate::api::TunnelPart;
-use crate::api::tunnel_part::Part;
-use crate::error::Error;
-use crate::model::{BrokerRequest, NodeId, TaskId, TunnelEnd};
 
 /// How long a node may take to open its end of a tunnel: it starts a process, perhaps on a busy host.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LEADER_CHANGED: &str = "the swarm has another leader now: run the command again";
 
 /// The stream of messages from one side of a tunnel.
-pub(crate) type Parts = BoxStream<'static, Result<TunnelPart, Status>>;
+pub type Parts = BoxStream<'static, Result<TunnelPart, Status>>;
 
 /// A client waiting for the node to call back.
 pub(super) struct PendingTunnel {
@@ -53,7 +53,7 @@ impl LogBroker {
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`]: the node is not listening or does not call back.
-    pub(crate) async fn open_tunnel(
+    pub async fn open_tunnel(
         &self,
         node: &NodeId,
         task_id: TaskId,

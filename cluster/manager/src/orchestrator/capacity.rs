@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{FreeResources, NodeId, ServiceId, Task, TaskId};
-use crate::store::View;
+use skep_cluster_model::{FreeResources, NodeId, ServiceId, Task, TaskId};
+use skep_cluster_store::View;
 
 /// The tasks over capacity, by node.
 #[derive(Debug, Default)]

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::global::{constraints_allow_slot, is_slot_filled};
-use super::slots::{Slot, service_slots, task_may_still_run};
-use crate::model::{
+use skep_cluster_model::{
     Dependency, DependencyCondition, Mode, Phase, RestartCondition, Service, Task, TaskSlot, TaskState,
     UpdateFailureAction, UpdateState, updated_in_place,
 };
-use crate::store::View;
+use skep_cluster_store::View;
+
+use super::global::{constraints_allow_slot, is_slot_filled};
+use super::slots::{Slot, service_slots, task_may_still_run};
 
 /// A sentinel for the `since_version` parameter: the `--after` condition may be met by tasks of any spec version of the required service,
 /// including outdated ones.

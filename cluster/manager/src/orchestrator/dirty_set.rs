@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::{Node, NodeAvailability, NodeId, Service, ServiceId};
+use skep_cluster_model::{Node, NodeAvailability, NodeId, Service, ServiceId};
+use skep_cluster_store::{ServiceGroup, View};
+
 use crate::reconciler::Decision;
-use crate::store::{ServiceGroup, View};
 
 /// Tracks when each service must be reconciled again.
 #[derive(Debug, Default)]
@@ -99,10 +100,11 @@ pub(super) fn services_with_tasks_on<'a>(view: &View, nodes: impl Iterator<Item 
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{StoreAction, StoreTransaction};
+    use skep_cluster_model::{Dependency, Mode, Node, ServiceSpec, Task};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::{StoreAction, StoreTransaction};
-    use crate::model::{Dependency, Mode, Node, ServiceSpec, Task};
-    use crate::store::create;
 
     fn set(ids: &[&str]) -> BTreeSet<ServiceId> {
         ids.iter().map(|id| ServiceId::from(*id)).collect()

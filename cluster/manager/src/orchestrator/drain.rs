@@ -5,17 +5,17 @@
 //!
 //! **A drain stops no task that cannot run elsewhere**, unless the node's drain mode says so. The volume reconciler handles pinned slots.
 
+use skep_cluster_api::{DrainMode, StoreAction};
+use skep_cluster_model::{Service, Task, TaskReason, TaskState};
+use skep_cluster_store::update;
 use skep_common::duration::SECOND_NS;
 
 use super::restart::{eviction_reason, new_replacement_task, restart_policy_allows_restart};
 use super::slots::Slot;
 use super::task::create_task_action;
 use super::{Context, shutdown_task_action};
-use crate::api::{DrainMode, StoreAction};
-use crate::model::{Service, Task, TaskReason, TaskState};
 use crate::reconciler::{Decision, IdSource};
 use crate::scheduler::nodes_for_slots;
-use crate::store::update;
 
 /// Default number of a service's tasks that may be unavailable while nodes are drained.
 const MAX_UNAVAILABLE_DEFAULT: u64 = 1;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use skep_cluster_model::{Node, Service, Task, TaskSlot, TaskState, constraints};
+use skep_cluster_store::View;
+
 use super::slots::Slot;
 use super::{Context, Plan, replicated, restart, shutdown_task_action};
-use crate::model::{Node, Service, Task, TaskSlot, TaskState, constraints};
-use crate::store::View;
 
 /// Keeps the task on each eligible node and adds slots for nodes that need one.
 pub(crate) fn plan_global_slots<'a>(context: &Context<'_>, service: &Service, slots: Vec<Slot<'a>>) -> Plan<'a> {

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 
-use super::slots::Slot;
-use super::{Context, Plan, global, replicated, schedule, shutdown_task_action, slots};
-use crate::api::StoreAction;
-use crate::model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{Mode, Node, Service, Task, TaskSlot, TaskState, constraints};
+
+use super::slots::{self, Slot};
+use super::{Context, Plan, global, replicated, schedule, shutdown_task_action};
 
 /// Plans the task slots of a job service. It keeps the tasks that are still in progress and adds new ones up to the job's concurrency
 /// limit.

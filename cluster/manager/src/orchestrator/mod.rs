@@ -25,25 +25,25 @@ pub(crate) mod task;
 pub(crate) mod update;
 mod volumes;
 
-#[cfg(test)]
-pub(crate) use reaper::ORPHAN_AFTER_NS as REAPER_ORPHAN_AFTER_NS;
-pub(crate) use reaper::Reaper;
-
+#[cfg(any(test, feature = "testing"))]
+pub use reaper::ORPHAN_AFTER_NS as REAPER_ORPHAN_AFTER_NS;
 use std::collections::BTreeSet;
+
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{Mode, Service, ServiceId, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
+use skep_cluster_store::{ChangeReader, View, update as store_update};
 
 use self::dirty_set::DirtySet;
 use self::order::StartOrder;
-use crate::api::StoreAction;
-use crate::model::{Mode, Service, ServiceId, Task, TaskSlot, TaskState, updated_in_place, within_new_limit};
 use crate::reconciler::{Decision, IdSource, Reconciler};
 use crate::routes::{RouteResolver, protection};
-use crate::store::{ChangeReader, View, update as store_update};
-use crate::timing::Timing;
 use capacity::OverCapacity;
+pub use reaper::Reaper;
 
 /// The reconciler that keeps every service's tasks in line with its specification.
 #[derive(Debug, Default)]
-pub(crate) struct Orchestrator {
+pub struct Orchestrator {
     timing: Timing,
     leader_since_ns: i64,
     reader: ChangeReader,
@@ -58,7 +58,7 @@ pub(crate) struct Orchestrator {
 impl Orchestrator {
     /// Creates the orchestrator for a manager that has been leader since `leader_since_ns`, in nanoseconds since the epoch by its own
     /// clock.
-    pub(crate) fn new(timing: Timing, leader_since_ns: i64) -> Self {
+    pub fn new(timing: Timing, leader_since_ns: i64) -> Self {
         Self { timing, leader_since_ns, ..Self::default() }
     }
 }
@@ -290,13 +290,7 @@ pub(crate) fn shutdown_task_action(task: &Task, now_ns: i64) -> StoreAction {
 }
 
 /// The actions that stop a task and create its replacement, whatever its restart policy says and without using a restart attempt.
-pub(crate) fn replace_task(
-    view: &View,
-    service: &Service,
-    task: &Task,
-    now_ns: i64,
-    ids: IdSource<'_>,
-) -> Vec<StoreAction> {
+pub fn replace_task(view: &View, service: &Service, task: &Task, now_ns: i64, ids: IdSource<'_>) -> Vec<StoreAction> {
     let over_capacity = &OverCapacity::default();
     let context = Context {
         view,

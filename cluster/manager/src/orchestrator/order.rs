@@ -3,16 +3,17 @@
 //! **Invariant:** no task starts with a spec that is not admitted. A running service continues with its previous spec, and never waits to
 //! replace a task. For any other service, tasks are prepared but held back from starting.
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{
+    Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateDetails,
+    UpdateFailureAction, UpdateState, UpdateStatus,
+};
+use skep_cluster_store::{AdmissionState, View};
+
 use super::conditions::{
     ANY_VERSION, CANNOT_START, Condition, check_dependency, find_dependency, is_rolled_back_since, rollback_cause,
 };
 use super::{Context, update};
-use crate::api::StoreAction;
-use crate::model::{
-    Dependency, Mode, Phase, Service, Task, TaskReason, TaskState, UPDATE_IN_PROGRESS, UpdateDetails,
-    UpdateFailureAction, UpdateState, UpdateStatus,
-};
-use crate::store::{AdmissionState, View};
 
 /// Which of a service's tasks may start in this reconciliation pass, given its `--after` dependencies.
 #[derive(Debug, Default)]

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
+use skep_cluster_api::{Admission, ObjectKind};
+use skep_cluster_model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
+use skep_cluster_store::{ChangeReader, NodeGroup, View, remove, remove_record, update};
 use skep_common::duration::SECOND_NS;
 
 use super::dirty_set::{DirtySet, services_with_tasks_on};
 use super::single::orphan_retention_deadline_ns;
 use super::slots::{Slot, service_slots, task_may_still_run};
-use crate::api::{Admission, ObjectKind};
-use crate::model::{Cluster, HISTORY_DEFAULT, Node, Service, ServiceId, Task, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ChangeReader, NodeGroup, View, remove, remove_record, update};
 
 /// A task is orphaned after its node has been unavailable this long.
-pub(crate) const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
+pub const ORPHAN_AFTER_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// A node that has not connected this long after it was admitted had its `join` interrupted. If it connects later, it is notified that it
 /// was removed, and joins again.
@@ -22,7 +22,7 @@ const NEVER_CONNECTED_TIMEOUT_NS: i64 = 24 * 3600 * SECOND_NS;
 
 /// The reconciler that removes finished and unused objects.
 #[derive(Debug, Default)]
-pub(crate) struct Reaper {
+pub struct Reaper {
     reader: ChangeReader,
     attention: DirtySet,
 }

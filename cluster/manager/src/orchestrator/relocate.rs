@@ -1,13 +1,14 @@
 //! Moves a running task to another node: creates a replacement there, and stops the old task once that runs. The
 //! scheduler chooses the node.
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
+use skep_cluster_store::update;
+
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::task_progress_deadline_ns;
 use super::{Context, shutdown_task_action};
-use crate::api::StoreAction;
-use crate::model::{NodeId, Phase, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::update;
 
 /// Plans the changes for a slot that is moving to another node and whose `newest_task` is not lost. `older_tasks` are the slot's other
 /// active tasks.

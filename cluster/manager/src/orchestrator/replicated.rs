@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::constraints::node_spread_attribute;
+use skep_cluster_model::{Service, Task, TaskSlot, TaskState};
+use skep_cluster_store::View;
+
 use super::slots::Slot;
 use super::{Context, Plan, set_desired_state_action, volumes};
-use crate::api::StoreAction;
-use crate::model::constraints::node_spread_attribute;
-use crate::model::{Service, Task, TaskSlot, TaskState};
-use crate::store::View;
 
 /// Keeps or adds slots to reach the effective replica count, given `replicas` from the spec.
 pub(crate) fn plan_replicated_slots<'a>(

@@ -5,6 +5,12 @@
 //! the old task's node is drained, or its state is unknown (node down, or no report for
 //! [`super::slots::STOP_WAIT_NS`]).
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{
+    NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, constraints, updated_in_place,
+};
+use skep_cluster_store::update;
+
 use super::drain::{self, DisruptionBudget};
 use super::order::StartOrder;
 use super::single::{self, Occupant};
@@ -12,12 +18,7 @@ use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::is_update_deferred;
 use super::{Context, relocate, shutdown_task_action, succession};
-use crate::api::StoreAction;
-use crate::model::{
-    NodeAvailability, Phase, RestartCondition, Service, Task, TaskReason, TaskState, constraints, updated_in_place,
-};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::update;
 
 /// The reason shown for a task whose update is deferred.
 const UPDATE_DEFERRED_REASON: &str = "is updated when its node takes tasks again";

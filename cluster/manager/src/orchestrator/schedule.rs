@@ -1,14 +1,14 @@
 //! Scheduled (cron) jobs. The time of the next run is committed together with the start of the last, so a new leader
 //! neither skips nor repeats a run. A run that could not start in time is recorded as missed.
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::calendar::timetable::{RECHECK_NS, Timetable};
+use skep_cluster_model::{Overlap, Service, Task, TaskSlot, TaskState};
+use skep_cluster_store::update;
 use skep_common::duration::SECOND_NS;
 
 use super::{Context, task};
-use crate::api::StoreAction;
-use crate::model::calendar::timetable::{RECHECK_NS, Timetable};
-use crate::model::{Overlap, Service, Task, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::update;
 
 /// The most that a run may start late, for example after a leader failure. Beyond that it is missed.
 const START_DEADLINE_NS: i64 = 300 * SECOND_NS;

@@ -14,11 +14,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_cluster_model::{NodeRole, Service, Task, TaskSlot, TaskState};
+use skep_cluster_store::View;
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
 use super::Context;
-use crate::model::{NodeRole, Service, Task, TaskSlot, TaskState};
-use crate::store::View;
 
 /// How long the record of a task on a removed node is retained: longer than any node runs it without a leader.
 const ORPHAN_RETENTION_NS: i64 = 3600 * SECOND_NS;
@@ -97,20 +97,6 @@ pub(super) fn with_current_fencing(context: &Context<'_>, service: &Service, tas
 /// Whether the swarm keeps its leader if any one manager is lost.
 pub(super) fn has_spare_manager(view: &View) -> bool {
     view.nodes().values().filter(|node| node.role == NodeRole::Manager).nth(2).is_some()
-}
-
-impl View {
-    /// The unfenced `--single` tasks that a node may still run although it is down.
-    pub(crate) fn unfenced_tasks<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
-        let may_run = self.may_run_unseen(node_id);
-        self.tasks_of_node(node_id).filter(move |task| may_run && task.is_unfenced() && task.is_on_its_node())
-    }
-
-    /// Whether a node is down, and its host is not known to have left the swarm, which stops its tasks.
-    pub(super) fn may_run_unseen(&self, node_id: &str) -> bool {
-        self.node(node_id).is_some_and(|node| node.is_down() && !node.has_left())
-            && self.find_rejoined_node(node_id).is_none()
-    }
 }
 
 fn check_task_still_occupies_slot(context: &Context<'_>, task: &Task) -> Option<Occupant> {

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_model::{Service, Task, TaskSlot, TaskState};
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
-
-use crate::model::{Service, Task, TaskSlot, TaskState};
-use crate::store::View;
 
 /// How long a replacement waits for the old task to stop, at least.
 pub(crate) const STOP_WAIT_NS: i64 = 60 * SECOND_NS;
@@ -106,10 +105,11 @@ pub(crate) fn stopping_slots(view: &View, service: &Service) -> BTreeMap<TaskSlo
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Node, TaskSpec, TaskStatus};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Node, TaskSpec, TaskStatus};
-    use crate::store::create;
 
     #[test]
     fn replacement_task_waits_for_the_connection_drain_time_of_the_old_task() {
@@ -131,6 +131,9 @@ mod tests {
             stopping.into_values().map(|wait| wait / SECOND_NS).collect::<Vec<_>>()
         };
         assert_eq!((wait(5), wait(600)), (vec![60], vec![645]));
-        assert!(STOP_MARGIN_NS > skep_common::duration::nanoseconds(crate::timing::Timing::default().drain_timeout()));
+        assert!(
+            STOP_MARGIN_NS
+                > skep_common::duration::nanoseconds(skep_cluster_model::timing::Timing::default().drain_timeout())
+        );
     }
 }

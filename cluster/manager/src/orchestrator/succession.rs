@@ -5,20 +5,20 @@
 use std::sync::Arc;
 
 use itertools::Itertools;
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{
+    Mode, Node, Phase, PortConfig, Resources, Service, Task, TaskState, UpdateOrder, UpdateState, constraints,
+    requires_replacement,
+};
+use skep_cluster_store::update;
 
 use super::order::StartOrder;
 use super::slots::{Slot, task_may_still_run};
 use super::task::{create_task_action, new_task_for_slot};
 use super::update::has_failed_in_update;
 use super::{Context, drain, global, shutdown_task_action, volumes};
-use crate::api::StoreAction;
-use crate::model::{
-    Mode, Node, Phase, PortConfig, Resources, Service, Task, TaskState, UpdateOrder, UpdateState, constraints,
-    requires_replacement,
-};
 use crate::reconciler::IdSource;
 use crate::scheduler::nodes_for_slots;
-use crate::store::update;
 
 /// Creates the slot's next task. A running task goes on until [`advance`] or the start of its successor ends it.
 pub(super) fn begin(

@@ -1,14 +1,15 @@
 //! Creates tasks from a service's specification.
 
-use super::Context;
-use crate::api::StoreAction;
-use crate::model::{
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::{
     Annotations, Endpoint, EndpointSpec, NodeId, RoutePort, Service, Task, TaskId, TaskSlot, TaskState, TaskStatus,
     ports_match,
 };
+use skep_cluster_store::create as store_create;
+
+use super::Context;
 use crate::reconciler::IdSource;
 use crate::routes::{RouteResolver, target_ports};
-use crate::store::create as store_create;
 
 /// Builds a task with the service's current spec. If `is_start_deferred` is set or the service is `--single`, the task stays READY until
 /// the orchestrator releases it.

@@ -5,18 +5,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::duration::{self, SECOND_NS};
-
-use super::slots::Slot;
-use super::{Context, drain, succession};
-use crate::model::{
+use skep_cluster_model::{
     MONITOR_DEFAULT_NS, NetworkId, Phase, RESTART_DELAY_DEFAULT_NS, Service, SlotState, Task, TaskSlot, TaskState,
     UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateState, UpdateStatus, requires_replacement,
     updated_in_place,
 };
+use skep_cluster_store::{ServiceGroup, View};
+use skep_common::duration::{self, SECOND_NS};
+
+use super::slots::Slot;
+use super::{Context, drain, succession};
 use crate::reconciler::Decision;
 use crate::routes::{RouteResolver, ports_to_open};
-use crate::store::{ServiceGroup, View};
 
 /// For how long after its completion a crash loop still fails an update.
 pub(crate) const CRASH_WATCH_NS: i64 = 300 * SECOND_NS;

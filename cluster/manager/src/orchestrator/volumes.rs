@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_model::{Mode, NodeState, Phase, Service, Task, TaskReason, TaskSlot, TaskState};
+use skep_cluster_store::View;
 use skep_common::names::image_volume_name;
 
 use super::slots::Slot;
 use super::{Context, Plan};
-use crate::model::{Mode, NodeState, Phase, Service, Task, TaskReason, TaskSlot, TaskState};
-use crate::store::View;
 
 /// The service with a corrected record of its anonymous volumes and of the node that each slot is pinned to, if that record is out of
 /// date. A removed node holds no volumes.

@@ -1,18 +1,18 @@
 //! Records what serves when a release begins, which is the state to which an atomic release returns.
 
 use prost::Message;
+use skep_cluster_api::{MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleasePlan};
+use skep_cluster_model::{
+    BlobReference, Dependency, DependencyCondition, Mode, Phase, Service, ServiceSpec, SlotState, Task,
+};
+use skep_cluster_store::releases::STACK_LABEL;
+use skep_cluster_store::{AdmissionState, View};
 use skep_routes::route_name;
 
 use super::handover::copy_traefik_labels;
 use super::specs::{self, container_fingerprint, replicas_fingerprint};
 use super::{history, live_service};
-use crate::api::{MountType, Release, ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleasePlan};
-use crate::model::{
-    BlobReference, Dependency, DependencyCondition, Mode, Phase, Service, ServiceSpec, SlotState, Task,
-};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
-use crate::store::releases::STACK_LABEL;
-use crate::store::{AdmissionState, View};
 
 /// The fingerprint of a service that does not exist.
 const ABSENT: Vec<u8> = Vec::new();
@@ -255,8 +255,9 @@ fn keep_added_protections(
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{BackupPolicy, Mount};
+
     use super::*;
-    use crate::api::{BackupPolicy, Mount};
 
     #[test]
     fn stack_rollback_keeps_manually_added_backups_affinity_and_single_flag() {

@@ -2,18 +2,18 @@
 //!
 //! Many programs crash until their database is up. So a crash counts only once the release's other services are ready, or crashing too.
 
+use skep_cluster_api::{
+    Release, ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck,
+    ServiceOutcome, StoreAction,
+};
+use skep_cluster_model::{Service, TaskState, UpdateState};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::release_key;
 use skep_common::duration::SECOND_NS;
 
 use super::live_service;
 use super::pass::Pass;
-use crate::api::{
-    Release, ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck,
-    ServiceOutcome, StoreAction,
-};
-use crate::model::{Service, TaskState, UpdateState};
 use crate::orchestrator::update::CRASH_WATCH_NS;
-use crate::store::View;
-use crate::store::releases::release_key;
 
 /// For how long a service without a health check may still refuse its clients after it has converged.
 pub(super) const WARM_UP_NS: i64 = 30 * SECOND_NS;

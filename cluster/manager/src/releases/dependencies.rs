@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::{ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseStep};
+use skep_cluster_model::{Dependency, DependencyCondition, Phase};
+use skep_cluster_store::View;
+
 use super::live_service;
 use super::pass::Pass;
-use crate::api::{ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseStage, ReleaseStep};
-use crate::model::{Dependency, DependencyCondition, Phase};
 use crate::orchestrator::conditions::{ANY_VERSION, Condition, check_dependency};
-use crate::store::View;
 
 type Step = (ReleaseService, ReleaseStep);
 

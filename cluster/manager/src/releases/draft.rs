@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
-
-use crate::api::store_action::Action;
-use crate::api::{Meta, Object, StoreAction, object};
-use crate::model::Service;
-use crate::store::{ObjectId, View, create, update};
+use skep_cluster_api::store_action::Action;
+use skep_cluster_api::{Meta, Object, StoreAction, object};
+use skep_cluster_model::Service;
+use skep_cluster_store::{ObjectId, View, create, update};
 
 /// Once the pending store transaction reaches this size in bytes, the remaining deploy steps are deferred to the next transaction. This is
 /// half the maximum size of a Raft entry.

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_cluster_api::{Release, ServiceCheck, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
+use skep_cluster_store::releases::is_active;
 use skep_common::ErrorKind;
 use skep_common::duration::{SECOND_NS, nanoseconds};
 
-use super::ControlService;
-use crate::api::{Release, ServiceCheck, StoreAction};
-use crate::error::Error;
+use crate::control::ControlService;
 use crate::releases::pages::Pages;
 use crate::releases::{Monitor, ProbeKey, fail_after_late_crash, finished_standbys, history, probe};
 use crate::routes::protection::end_finished_holds;
-use crate::store::View;
-use crate::store::releases::is_active;
 
 /// The minimum interval between passes over the releases, which bounds their cost while the store is busy.
 const PASS_INTERVAL: Duration = Duration::from_millis(40);
@@ -28,7 +28,7 @@ const REMOVAL_DELAY_NS: i64 = 30 * SECOND_NS;
 /// The outcome of a route probe: the stack release's ID, what was tested, and the result.
 type ProbeOutcome = (String, ProbeKey, ServiceCheck);
 
-pub(crate) struct ReleaseDriver {
+pub struct ReleaseDriver {
     control: ControlService,
     /// The instant from which this driver's monotonic timestamps are measured.
     epoch: Instant,
@@ -39,7 +39,7 @@ pub(crate) struct ReleaseDriver {
 }
 
 impl ControlService {
-    pub(crate) fn release_driver(&self) -> ReleaseDriver {
+    pub fn release_driver(&self) -> ReleaseDriver {
         ReleaseDriver {
             control: self.clone(),
             epoch: self.env.clock.instant(),
@@ -62,7 +62,7 @@ impl ControlService {
 
 impl ReleaseDriver {
     /// Runs until the leader's term ends.
-    pub(crate) async fn run(mut self) {
+    pub async fn run(mut self) {
         self.control.stop.clone().run_until_cancelled(self.run_passes()).await;
     }
 
@@ -73,7 +73,7 @@ impl ReleaseDriver {
         loop {
             view_rx.mark_unchanged();
             let start_time = clock.instant();
-            let wake_at_ns = crate::liveness::step("a pass over the releases", self.step()).await;
+            let wake_at_ns = skep_cluster_model::liveness::step("a pass over the releases", self.step()).await;
             route_probes.extend(self.start_probes());
             clock
                 .sleep(PASS_INTERVAL.max(clock.instant().saturating_duration_since(start_time).min(10 * PASS_INTERVAL)))
@@ -101,7 +101,7 @@ impl ReleaseDriver {
     }
 
     /// Runs one pass over every stack. Returns the time at which the next pass is due if the store does not change.
-    pub(crate) async fn step(&mut self) -> Option<i64> {
+    pub async fn step(&mut self) -> Option<i64> {
         let view = self.control.store.view();
         let (mut release_monitors, removals) = (std::mem::take(&mut self.monitors), std::mem::take(&mut self.removals));
         let mut errors = Vec::new();

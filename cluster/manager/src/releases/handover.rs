@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{NetworkAttachmentSpec, Service, ServiceSpec, UpdateState};
+use skep_cluster_store::releases::STANDBY_PREFIX;
+use skep_cluster_store::{View, remove_record};
 use skep_routes::{Conflict, Resolved, route_name};
 
 use super::Validator;
 use super::pass::Pass;
-use crate::api::{MountType, ReleaseAction, ReleaseData, ReleaseRouteMove, ReleaseStage, StoreAction};
-use crate::error::Error;
-use crate::model::{NetworkAttachmentSpec, Service, ServiceSpec, UpdateState};
-use crate::store::releases::STANDBY_PREFIX;
-use crate::store::{View, remove_record};
 
 /// A route conflict that would outlast the release.
 pub(super) fn find_lasting_conflict(

@@ -5,14 +5,14 @@ use std::io::Read;
 use flate2::Compression;
 use flate2::read::{ZlibDecoder, ZlibEncoder};
 use prost::Message;
+use skep_cluster_api::{Release, ReleaseData, ReleaseFailure, ReleaseStage, ReleaseState, StoreAction};
+use skep_cluster_model::Annotations;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::releases::{STACK_LABEL, is_active, release_key};
+use skep_cluster_store::{View, remove_record};
 use skep_common::ErrorKind;
 
 use super::{Draft, live_service};
-use crate::api::{Release, ReleaseData, ReleaseFailure, ReleaseStage, ReleaseState, StoreAction};
-use crate::error::Error;
-use crate::model::Annotations;
-use crate::store::releases::{STACK_LABEL, is_active, release_key};
-use crate::store::{View, remove_record};
 
 const RELEASES_MAX: usize = 20;
 const HISTORY_BYTES_MAX: usize = 8 << 20;
@@ -38,7 +38,7 @@ pub(super) fn write_data(draft: &mut Draft, key: &str, data: &[u8]) -> Result<()
 }
 
 /// Reads and decompresses the data stored under `key`. A release's document is stored under the same key as the release.
-pub(crate) fn read_data(view: &View, key: &str) -> Result<Vec<u8>, Error> {
+pub fn read_data(view: &View, key: &str) -> Result<Vec<u8>, Error> {
     let stored_record = view.record::<ReleaseData>(key).ok_or_else(|| data_error(key, "it is missing"))?;
     let mut data = Vec::new();
     ZlibDecoder::new(stored_record.compressed.as_slice())
@@ -80,7 +80,7 @@ pub(crate) fn abort_release(view: &View, release: &Release, cause: &str, now_ns:
 }
 
 /// Marks the active releases of a restored snapshot as failed, because their progress after the snapshot was taken is unknown.
-pub(crate) fn abort_saved_releases(view: &View, now_ns: i64) -> Vec<StoreAction> {
+pub fn abort_saved_releases(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let cause = "the swarm was restored from a snapshot: deploy the stack again";
     let active_releases = view.latest_releases().filter(|release| is_active(release));
     active_releases.flat_map(|release| abort_release(view, release, cause, now_ns)).collect()

@@ -2,14 +2,14 @@
 //!
 //! The release's first commit stores the new version, but the old one stays current until the first such service has its turn.
 
+use skep_cluster_api::{ReleaseAction, ReleaseBlob, ReleaseFailure, ReleaseFailureKind};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, Service, ServiceSpec, Task, blob_references};
+use skep_cluster_store::{View, update};
 use skep_common::duration::SECOND_NS;
 
 use super::pass::Pass;
 use super::{Draft, ServiceChange, live_service, specs};
-use crate::api::{ReleaseAction, ReleaseBlob, ReleaseFailure, ReleaseFailureKind};
-use crate::error::Error;
-use crate::model::{Blob, Service, ServiceSpec, Task, blob_references};
-use crate::store::{View, update};
 
 const HEALTH_INTERVAL_DEFAULT_NS: i64 = 30 * SECOND_NS;
 const HEALTH_RETRIES_DEFAULT: u32 = 3;

@@ -4,27 +4,33 @@
 //! control API commits as one transaction.
 
 mod baseline;
+pub(crate) mod calls;
 mod crashes;
 mod dependencies;
 mod draft;
+pub mod driver;
 mod handover;
-pub(crate) mod history;
+pub mod history;
 mod in_place;
 mod monitor;
 mod needs;
 pub(crate) mod pages;
 mod pass;
-pub(crate) mod probe;
+pub mod probe;
 mod prune;
 mod rollback;
 mod specs;
 mod stages;
 mod start;
-pub(crate) mod verdict;
+pub mod verdict;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skep_cluster_api::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Service, ServiceSpec};
+use skep_cluster_store::{AdmissionState, View};
 use skep_routes::Resolved;
 
 pub(crate) use self::crashes::fail_after_late_crash;
@@ -34,11 +40,7 @@ pub(crate) use self::monitor::{Monitor, ProbeKey};
 pub(crate) use self::needs::{check_not_needed, pending_specs, waiting_specs};
 pub(crate) use self::pass::advance;
 pub(crate) use self::start::{DataRules, Refusal, ServiceChange, Start};
-use crate::api::{ReleaseBlob, ReleaseOptions, ReleaseState, StoreAction};
-use crate::error::Error;
-use crate::model::{Service, ServiceSpec};
 use crate::routes::protection::Cause;
-use crate::store::{AdmissionState, View};
 
 /// Gives a stack deploy access to the control API's validation, so that its changes to services, secrets and configs are checked like
 /// direct API requests.

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_cluster_api::{Release, ReleasePlan, ReleaseState, ServiceCheck, ServiceOutcome};
+use skep_cluster_model::StallTimer;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 
 use super::history;
-use crate::api::{Release, ReleasePlan, ReleaseState, ServiceCheck, ServiceOutcome};
-use crate::error::Error;
-use crate::model::StallTimer;
 use crate::routes::protection::Cause;
-use crate::store::View;
 
 const PROBE_INTERVAL_NS: i64 = SECOND_NS;
 /// After this many probes without an answer, a service counts as converged, with a warning.
@@ -43,7 +43,7 @@ pub(crate) enum ProbeKey {
 pub(crate) struct Monitor {
     release_id: String,
     state: ReleaseState,
-    pub(crate) cause: Cause,
+    pub cause: Cause,
     plan: Option<Arc<ReleasePlan>>,
     now_ns: i64,
     pub(super) elapsed_ns: i64,

@@ -1,12 +1,13 @@
 //! Prevents the removal of networks, secrets and configs that a service does not use now but may soon need, for example in a pending deploy
 //! step or after a rollback.
 
+use skep_cluster_api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage, ReleaseState};
+use skep_cluster_model::ServiceSpec;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::releases::is_active;
+use skep_cluster_store::{AdmissionState, View};
+
 use super::{baseline, history, live_service};
-use crate::api::{Release, ReleaseBaseline, ReleasePlan, ReleaseStage, ReleaseState};
-use crate::error::Error;
-use crate::model::ServiceSpec;
-use crate::store::releases::is_active;
-use crate::store::{AdmissionState, View};
 
 /// Rejects the removal of a network, secret or config if `uses_object` is true for a service spec that a pending deploy or a rollback may
 /// still apply. `object_description`, such as "network backend", names the object in the error.

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use itertools::Itertools;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome, TunnelPart};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::{PORT_REFUSED, Service, Task, TunnelEnd};
+use skep_cluster_store::View;
 use skep_routes::{HostMatch, Middleware, PathMatch, Protocol, Resolved, Route, Schemes};
 
 use super::history::is_in_stack;
-use crate::api::tunnel_part::Part;
-use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome, TunnelPart};
-use crate::env::Clock;
 use crate::logs::LogBroker;
-use crate::model::{PORT_REFUSED, Service, Task, TunnelEnd};
 use crate::routes::serving_port;
-use crate::store::View;
 
 /// The release starts only after these requests, so a version that hangs must not hold it for long.
 const TIMEOUT_BEFORE: Duration = Duration::from_secs(2);

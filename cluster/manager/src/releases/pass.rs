@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_common::duration::SECOND_NS;
-
-use super::{Draft, Monitor, Validator, history, live_service, verdict};
-use crate::api::{
+use skep_cluster_api::{
     Release, ReleaseAction, ReleaseData, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleasePlan,
     ReleaseService, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
 };
-use crate::error::Error;
-use crate::model::{Service, ServiceSpec, Task};
-use crate::store::releases::is_active;
-use crate::store::{AdmissionState, View, remove_record};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Service, ServiceSpec, Task};
+use skep_cluster_store::releases::is_active;
+use skep_cluster_store::{AdmissionState, View, remove_record};
+use skep_common::duration::SECOND_NS;
+
+use super::{Draft, Monitor, Validator, history, live_service, verdict};
 
 /// A release's elapsed time is stored this many times per timeout period, so that a leader election loses little of the elapsed time.
 const CHECKPOINTS: i64 = 8;

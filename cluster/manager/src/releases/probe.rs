@@ -6,18 +6,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use itertools::Itertools;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::{
+    CheckServicesRequest, CheckServicesResponse, RefusedPort, ReleaseFailure, ReleaseFailureKind, ServiceCheck,
+    ServiceOutcome,
+};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::{
+    LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd,
+};
+use skep_cluster_store::View;
 
 use super::verdict;
-use crate::api::RefusedPort;
-use crate::api::tunnel_part::Part;
-use crate::api::{
-    CheckServicesRequest, CheckServicesResponse, ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome,
-};
-use crate::env::Clock;
 use crate::logs::LogBroker;
-use crate::model::{LOOPBACK_ONLY, PORT_REFUSED, PROGRESS_TIMEOUT_DEFAULT_NS, RoutePort, Service, Task, TunnelEnd};
 use crate::routes::serving_port;
-use crate::store::View;
 
 /// The time for one probe of all tasks at one port.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -29,7 +31,7 @@ const PARALLELISM: usize = 4;
 
 /// The result of connecting to one task, or to all tasks. If the tasks' results differ, the earliest variant wins.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ProbeOutcome {
+pub enum ProbeOutcome {
     Accepted,
     Unknown(String),
     LoopbackOnly,
@@ -252,8 +254,9 @@ fn interpret_reply(first_reply: Option<Part>, node: &str) -> ProbeOutcome {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::TunnelFailed;
+
     use super::*;
-    use crate::api::TunnelFailed;
 
     #[test]
     fn port_probe_is_inconclusive_unless_the_node_reports_a_refusal() {

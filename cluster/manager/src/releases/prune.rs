@@ -1,9 +1,9 @@
 //! Decides when a release removes the services that its file no longer has.
 
+use skep_cluster_api::{ReleaseAction, ReleaseStage};
 use skep_common::duration::SECOND_NS;
 
 use super::pass::Pass;
-use crate::api::{ReleaseAction, ReleaseStage};
 
 /// How long a release without timeouts waits for a stalled service while services are still waiting to be pruned.
 const WAIT_MAX_NS: i64 = 600 * SECOND_NS;

@@ -3,6 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{
+    ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleaseFailure, ReleaseFailureKind,
+    ReleaseService, ReleaseStage, ReleaseState, ServiceOutcome,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
+    Resources, Service, ServiceSpec, Task, TaskState, UpdateDetails, UpdateState, UpdateStatus, constraints,
+};
 use skep_common::duration::SECOND_NS;
 
 use super::baseline::{saved_service, service_named, was_changed_by_hand, with_volumes_of};
@@ -10,15 +18,6 @@ use super::handover::must_go_first;
 use super::pass::Pass;
 use super::stages::REMOVED_BY_HAND;
 use super::{history, specs};
-use crate::api::{
-    ReleaseAction, ReleaseBaseline, ReleaseBaselineService, ReleaseBlob, ReleaseFailure, ReleaseFailureKind,
-    ReleaseService, ReleaseStage, ReleaseState, ServiceOutcome,
-};
-use crate::error::Error;
-use crate::model::{
-    Resources, Service, ServiceSpec, Task, TaskState, UpdateDetails, UpdateState, UpdateStatus, constraints,
-};
-
 use crate::orchestrator::update::KEEPS_NEW_VERSION;
 
 /// A new service that has failed stays this long, so that a waiting client can read its log.

@@ -2,10 +2,9 @@
 
 use prost::Message;
 use ring::digest::{SHA256, digest};
-
-use crate::api::{self, MountType, ReleaseBlob};
-use crate::model::{Blob, BlobKind, BlobReference, Mode, ServiceSpec};
-use crate::store::View;
+use skep_cluster_api::{self as api, MountType, ReleaseBlob};
+use skep_cluster_model::{Blob, BlobKind, BlobReference, Mode, ServiceSpec};
+use skep_cluster_store::View;
 
 pub(super) fn hash(bytes: &[u8]) -> Vec<u8> {
     digest(&SHA256, bytes).as_ref()[..16].to_vec()

@@ -1,6 +1,12 @@
 //! Advances a running stack deploy: checks whether the updated services have converged, updates the services whose dependencies are
 //! satisfied, and finishes the deploy when no work remains.
 
+use skep_cluster_api::{
+    ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Mode, Service, ServiceSpec, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus};
+use skep_cluster_store::AdmissionState;
 use skep_common::duration::SECOND_NS;
 
 use super::crashes::WARM_UP_NS;
@@ -8,13 +14,7 @@ use super::handover::{holds_endpoint, must_go_first};
 use super::pass::Pass;
 use super::specs::{container_fingerprint, fingerprint};
 use super::{ProbeKey, probe};
-use crate::api::{
-    ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseStage, ReleaseState, ServiceCheck, ServiceOutcome,
-};
-use crate::error::Error;
-use crate::model::{Mode, Service, ServiceSpec, UPDATE_IN_PROGRESS, UpdateState, UpdateStatus};
 use crate::orchestrator::conditions::Condition;
-use crate::store::AdmissionState;
 
 const CHANGED_BY_HAND: &str = "it was changed by another command during the release";
 pub(super) const REMOVED_BY_HAND: &str = "it was removed by another command during the release";

@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
 use prost::Message;
-
-use super::history::{self, is_in_stack};
-use super::{Draft, Monitor, Validator, baseline, dependencies, handover, in_place, live_service, specs};
-use crate::api::{
+use skep_cluster_api::{
     Release, ReleaseAction, ReleaseBaseline, ReleaseBlob, ReleaseFailure, ReleaseFailureKind, ReleaseOptions,
     ReleasePlan, ReleaseRouteMove, ReleaseService, ReleaseStage, ReleaseState, ReleaseStep, StartReleaseRequest,
 };
-use crate::error::Error;
-use crate::model::{Blob, BlobKind, Service, ServiceSpec};
-use crate::routes::RouteResolver;
-use crate::routes::protection;
-use crate::store::releases::{is_active, release_key};
-use crate::store::{AdmissionState, View};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, BlobKind, Service, ServiceSpec};
+use skep_cluster_store::releases::{is_active, release_key};
+use skep_cluster_store::{AdmissionState, View};
+
+use super::history::{self, is_in_stack};
+use super::{Draft, Monitor, Validator, baseline, dependencies, handover, in_place, live_service, specs};
+use crate::routes::{RouteResolver, protection};
 
 /// The change that a release applies to one service.
 pub(crate) struct ServiceChange {

@@ -5,17 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::duration::SECOND_NS;
-
-use super::in_place::{followed_blobs, received_at_ns, watch_period_ns};
-use crate::api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
-use crate::model::{
+use skep_cluster_api::{ReleaseFailure, ReleaseFailureKind, ServiceCheck, ServiceOutcome};
+use skep_cluster_model::{
     Blob, CRASH_LOOP_FAILURES, HISTORY_DEFAULT, Mode, Node, PROGRESS_TIMEOUT_DEFAULT_NS, RestartCondition, Service,
     ServiceTasks, SlotState, Task, TaskReason, TaskSlot, TaskState, UpdateState, updated_in_place,
 };
+use skep_cluster_store::{AdmissionState, View};
+use skep_common::duration::SECOND_NS;
+
+use super::in_place::{followed_blobs, received_at_ns, watch_period_ns};
 use crate::orchestrator::conditions::{Condition, check_dependency};
 use crate::orchestrator::slots::task_may_still_run;
-use crate::store::{AdmissionState, View};
 
 /// How long a task is watched after a change in place, and how long its node may take to confirm the change without a stall.
 const IN_PLACE_REPORT_NS: i64 = 3 * SECOND_NS;
@@ -27,7 +27,7 @@ const REPEATED_EXITS: &str =
 
 /// Whether a service has converged, is progressing, is stalled or has failed at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct Verdict {
+pub struct Verdict {
     pub check: ServiceCheck,
     /// The time, in nanoseconds since the epoch, at which to check the service again even if the store has not changed, because a waiting
     /// period ends then.
@@ -36,7 +36,7 @@ pub(crate) struct Verdict {
 
 /// Checks whether a service has converged. A rollback that began after the spec version `applied_version` counts as a failure once it has
 /// ended.
-pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
+pub fn check_service(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
     let mut convergence_checker = Judge::new(view, service, now_ns);
     let Finding { outcome, kind, cause, task } = convergence_checker.judge_service(applied_version);
     let failure_detail = ReleaseFailure {
@@ -59,7 +59,7 @@ pub(crate) fn check_service(view: &View, service: &Service, applied_version: u64
 }
 
 /// Like [`check_service`], but a wait for dependencies is a stall if none of them is making progress.
-pub(crate) fn check_with_dependencies(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
+pub fn check_with_dependencies(view: &View, service: &Service, applied_version: u64, now_ns: i64) -> Verdict {
     let mut verdict = check_service(view, service, applied_version, now_ns);
     if verdict.check.outcome() != ServiceOutcome::WaitingForDependency {
         return verdict;
@@ -520,7 +520,3 @@ fn describe_activity(task: &Task) -> &str {
         _ => "starting tasks",
     }
 }
-
-#[cfg(test)]
-#[path = "verdict_tests.rs"]
-mod tests;

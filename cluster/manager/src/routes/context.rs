@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
+use skep_cluster_api::{self as api, Record, RouteAuthority, RouteCertificate};
+use skep_cluster_store::{Table, View};
 use skep_routes::{Context, TraefikConfig};
-
-use crate::api::{self, Record, RouteAuthority, RouteCertificate};
-use crate::store::{Table, View};
 
 /// Caches the route resolution context across store views. It parses Traefik's configuration and lists the certificates only when they
 /// change.

@@ -1,11 +1,11 @@
 //! Why a route cannot be served, as far as the store shows it.
 
+use skep_cluster_store::View;
 use skep_routes::{Route, Target};
 
 use super::roots::roots_from_secret;
 use super::secrets::{SecretUse, find_secret, secret_uses, users_from_secret};
 use super::serving_port;
-use crate::store::View;
 
 pub(crate) const NO_INGRESS_NETWORK: &str =
     "routes need an ingress network: create one with `skep network create --driver overlay --ingress ingress`";

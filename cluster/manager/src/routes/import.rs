@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::TraefikConfig;
+use skep_cluster_store::View;
 use skep_routes::{Context, OwnedRoute, Resolved, Schemes};
 
 use super::context::{base_context, parse_traefik};
 use super::{age_order, parse_declaration};
-use crate::api::TraefikConfig;
-use crate::store::View;
 
 /// The effect on each such route. The routes count even while the swarm does not read Traefik's labels yet.
 pub(crate) fn find_regressions(view: &View, new_config: &TraefikConfig) -> BTreeMap<String, String> {

@@ -1,10 +1,11 @@
-//! The swarm's route table, derived from its services. Only its [`memory`] is stored: each reader keeps a [`RouteResolver`].
+//! The swarm's route table, derived from its services. Only its [memory](skep_cluster_store::route_memory) is stored: each reader keeps a [`RouteResolver`].
 
+pub(crate) mod calls;
+pub mod certificates;
 pub(crate) mod context;
 pub(crate) mod errors;
 pub(crate) mod import;
-mod memory;
-pub(crate) mod protection;
+pub mod protection;
 pub(crate) mod roots;
 pub(crate) mod secrets;
 mod settings;
@@ -14,19 +15,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools;
+use skep_cluster_model::{PortProtocol, RoutePort, Service, ServiceId, ServiceSpec, Task, is_dirty};
+use skep_cluster_store::route_memory::Memories;
+use skep_cluster_store::{Table, View};
 use skep_routes::{Bindings, Declaration, Resolved, ServiceInput, TraefikConfig};
 
 use self::context::ContextCache;
-use self::memory::Memories;
-pub(crate) use self::settings::check_proxy_spec;
+pub use self::settings::check_proxy_spec;
 use self::tables::Inputs;
-use crate::model::{PortProtocol, RoutePort, Service, ServiceId, ServiceSpec, Task, is_dirty};
-use crate::store::{Table, View};
 
 /// Resolves the routes of successive views, and parses only the services that differ between them. It compares objects
 /// instead of versions, so it also works on the uncommitted views of the control API.
 #[derive(Default)]
-pub(crate) struct RouteResolver {
+pub struct RouteResolver {
     services: Table<ServiceId, Service>,
     cache: ContextCache,
     /// The IDs of the services that are taking over a route, and therefore count as the newest in a route conflict.
@@ -48,7 +49,7 @@ impl std::fmt::Debug for RouteResolver {
 
 impl RouteResolver {
     /// The routes of `view`: the same `Arc` as last time, unless something that they depend on has changed.
-    pub(crate) fn resolve(&mut self, view: &View) -> Arc<Resolved> {
+    pub fn resolve(&mut self, view: &View) -> Arc<Resolved> {
         self.resolve_remembering(view, view.route_memories())
     }
 
@@ -174,7 +175,7 @@ pub(crate) fn ports_to_open(view: &View, resolved: &Resolved, service: &Service)
 /// Returns the container port of `task` to which the HTTP proxy should send requests for the service's `target_port`. For a task with an
 /// outdated spec, this is the port that the old spec used for the same routes. Returns `None` unless one port suits all routes to
 /// `target_port`, because these routes share one backend list. Otherwise a route could expose a port that another route restricted.
-pub(crate) fn serving_port(service: &Service, task: &Task, target_port: u32) -> Option<u32> {
+pub fn serving_port(service: &Service, task: &Task, target_port: u32) -> Option<u32> {
     let task_ports = task.endpoint.route_ports.as_slice();
     // The node is not passed to `is_dirty`, because the endpoint table is not rebuilt when a node's labels change.
     if task_ports.iter().any(|task_port| task_port.port == target_port)

@@ -6,21 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use itertools::Itertools;
+use skep_cluster_api::store_action::Action;
+use skep_cluster_api::{Object, StoreAction, object, record};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Phase, Service, ServiceSpec, Task, TaskState, proxy_node_filter};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::{STACK_LABEL, is_active};
+use skep_cluster_store::route_memory::Memories;
 use skep_routes::config::ServiceRoutes;
 use skep_routes::{Bindings, Hold, Memory, Middleware, Protection, Resolved, Route, Weakening};
 
 use super::RouteResolver;
-use super::memory::Memories;
-use crate::api::store_action::Action;
-use crate::api::{Object, StoreAction, object, record};
-use crate::error::Error;
-use crate::model::{Phase, Service, ServiceSpec, Task, TaskState, proxy_node_filter};
-use crate::store::View;
-use crate::store::releases::{STACK_LABEL, is_active};
 
 /// Why a commit changes routes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub enum Cause {
     /// The user has written the new routes.
     Edit,
     /// An edit that has not completed is taken back.
@@ -354,12 +354,7 @@ pub(crate) fn check(
 }
 
 /// Adds what must be kept to the actions of a commit, and returns the warnings for the user.
-pub(crate) fn guard(
-    resolver: &mut RouteResolver,
-    view: &View,
-    actions: &mut Vec<StoreAction>,
-    cause: Cause,
-) -> Vec<String> {
+pub fn guard(resolver: &mut RouteResolver, view: &View, actions: &mut Vec<StoreAction>, cause: Cause) -> Vec<String> {
     if !actions.iter().any(|action| may_change_routes(view, action)) {
         return if cause == Cause::Edit { describe_remaining_holds(view, actions) } else { Vec::new() };
     }
@@ -384,7 +379,7 @@ fn describe_remaining_holds(view: &View, actions: &[StoreAction]) -> Vec<String>
 
 fn may_change_routes(view: &View, action: &StoreAction) -> bool {
     let Some(Action::Create(new) | Action::Update(new)) = &action.action else {
-        return action == &crate::store::remove_record::<crate::api::TraefikConfig>("");
+        return action == &skep_cluster_store::remove_record::<skep_cluster_api::TraefikConfig>("");
     };
     let Some(object::Object::Service(service)) = &new.object else {
         let record = new.record.as_ref().and_then(|record| record.body.as_ref());

@@ -5,10 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_model::Blob;
 use skep_common::input;
 
 use super::secrets::secret_data;
-use crate::model::Blob;
 
 /// The secret's certificates in PEM. Nothing else in it, such as a key, reaches the proxies.
 pub(crate) fn roots_from_secret(secret: &Blob) -> Result<String, String> {

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
+use skep_cluster_model::{Blob, BlobKind};
+use skep_cluster_store::View;
 use skep_common::input;
 use skep_routes::htpasswd::Users;
 use skep_routes::{Middleware, Redacted, Route, Tls};
-
-use crate::model::{Blob, BlobKind};
-use crate::store::View;
 
 /// The size limit of a route's secret, because each route that names a secret carries a copy of it to every proxy.
 const SECRET_BYTES_MAX: usize = 128 << 10;
@@ -38,7 +37,7 @@ pub(crate) fn secret_uses(route: &Route) -> impl Iterator<Item = (&str, SecretUs
 
 /// The secret of this name, if proxies may receive it.
 pub(crate) fn find_secret<'a>(view: &'a View, name: &str) -> Result<&'a Arc<Blob>, String> {
-    crate::model::check_may_leave_managers(view.proxy_options(), name)?;
+    skep_cluster_model::check_may_leave_managers(view.proxy_options(), name)?;
     find_any_secret(view, name)
 }
 

@@ -2,15 +2,14 @@
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_model::{AcmeChallenge, NODE_PORT, ProxySpec, constraints};
 use skep_common::input;
-
-use crate::model::{AcmeChallenge, NODE_PORT, ProxySpec, constraints};
 
 /// Validates the proxy settings that do not depend on the swarm's state.
 ///
 /// # Errors
 /// A setting is invalid. The message names the setting and the remedy.
-pub(crate) fn check_proxy_spec(spec: &ProxySpec) -> Result<(), String> {
+pub fn check_proxy_spec(spec: &ProxySpec) -> Result<(), String> {
     let settings = spec.settings()?;
     if settings.http_port == settings.https_port {
         return Err(format!(

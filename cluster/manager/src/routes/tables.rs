@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use skep_cluster_store::View;
+use skep_cluster_store::route_memory::Memories;
 use skep_routes::{Bindings, Context, Declaration, Resolved};
-
-use super::memory::Memories;
-use crate::store::View;
 
 /// Enough for the tables before and after a commit, each with and without its kept protections.
 const TABLES_MAX: usize = 4;

@@ -1,11 +1,12 @@
 //! Scheduler filters: which nodes are eligible for a task. [`super::reasons`] explains why none is.
 
+use skep_cluster_model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
+use skep_cluster_model::{Platform, PortProtocol, Resources, ServiceId, Task};
+use skep_cluster_store::field_unknown_to_previous_agents;
+
 use super::neighbours::{AffinityConstraint, AffinityRules};
 use super::nodes::NodeInfo;
-use crate::inventory::Limits;
-use crate::model::constraints::{Constraint, normalize_architecture, parse_stored_constraints};
-use crate::model::{Platform, PortProtocol, Resources, ServiceId, Task};
-use crate::store::field_unknown_to_previous_agents;
+use crate::volumes::inventory::Limits;
 
 /// The reasons to reject a node, in the order in which they are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,7 +133,7 @@ impl Filter {
     /// The first feature of the task that the node's agent does not support.
     pub(super) fn unsupported_feature(&self, info: &NodeInfo) -> Option<&str> {
         let level = info.node.description.as_ref()?.level;
-        self.left_out.as_deref().filter(|_| level < crate::version::LEVEL)
+        self.left_out.as_deref().filter(|_| level < skep_cluster_model::version::LEVEL)
     }
 
     fn matches_platform(&self, info: &NodeInfo) -> bool {

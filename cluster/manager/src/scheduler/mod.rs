@@ -7,39 +7,37 @@
 mod filters;
 mod neighbours;
 mod nodes;
-mod preview;
+pub mod preview;
 mod rank;
 mod reasons;
 mod rebalance;
 mod volumes;
 
-pub(crate) use volumes::nodes_for_slots;
-
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_cluster_model::{NodeId, Service, ServiceId, Task, TaskReason, TaskSlot, TaskState};
+use skep_cluster_store::{ChangeReader, View, update};
 use skep_common::duration::SECOND_NS;
 
-use crate::inventory::{Choice, DataMap, Inventory, SharedInventory};
-use crate::model::{NodeId, Service, ServiceId, Task, TaskReason, TaskSlot, TaskState};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ChangeReader, View, update};
+use crate::volumes::inventory::{Choice, DataMap, Inventory, SharedInventory};
 use filters::{Filter, RejectReason};
 use neighbours::{AffinityPreference, AffinityRules};
 use nodes::{NodeInfo, NodeInfoCache};
-pub(crate) use preview::preview;
+pub use preview::preview;
 use rank::RankingPreferences;
 use reasons::{explain_unschedulable, strip_reason_details};
-
-pub(crate) use rebalance::Rebalancer;
+pub use rebalance::Rebalancer;
+pub(crate) use volumes::nodes_for_slots;
 
 /// How often the details in a pending task's reason are refreshed. They change with every task that starts or ends.
 const REASON_REFRESH_INTERVAL_NS: i64 = 30 * SECOND_NS;
 
 /// Placement hints from outside the store. They change constantly, and only break ties.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PlacementHints {
+pub struct PlacementHints {
     /// The nodes that have the image.
     pub nodes_with_image: BTreeSet<NodeId>,
     /// CPU demand of each node, in quarters of its capacity.
@@ -47,11 +45,11 @@ pub(crate) struct PlacementHints {
 }
 
 /// Returns the placement hints that nodes have reported, for an image.
-pub(crate) type HintSource = Arc<dyn Fn(&str) -> PlacementHints + Send + Sync>;
+pub type HintSource = Arc<dyn Fn(&str) -> PlacementHints + Send + Sync>;
 
 /// The reconciler that assigns tasks to nodes.
 #[derive(Default)]
-pub(crate) struct Scheduler {
+pub struct Scheduler {
     reader: ChangeReader,
     survey: NodeInfoCache,
     hint_source: Option<HintSource>,
@@ -74,7 +72,7 @@ impl Reconciler for Scheduler {
 
 impl Scheduler {
     /// A scheduler that uses what the nodes report: their volumes, and placement hints.
-    pub(crate) fn new(inventory: SharedInventory, hint_source: Option<HintSource>) -> Self {
+    pub fn new(inventory: SharedInventory, hint_source: Option<HintSource>) -> Self {
         Self { hint_source, inventory, ..Self::default() }
     }
 
@@ -483,10 +481,11 @@ fn set_pending_reason(task: &Task, reason: TaskReason, text: &str, now_ns: i64, 
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Node, NodeState, NodeStatus, TaskStatus};
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Node, NodeState, NodeStatus, TaskStatus};
-    use crate::store::create;
 
     /// The node chosen for a task, when the first of three nodes already has another task.
     fn chosen(nodes_with_image: &[&str], busy: &[(&str, u32)]) -> String {

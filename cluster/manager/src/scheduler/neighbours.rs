@@ -1,8 +1,8 @@
 //! Service affinity and anti-affinity: resolves hard constraints and weighted preferences to service IDs.
 
-use crate::model::constraints::{self, Constraint};
-use crate::model::{Service, ServiceId, Task};
-use crate::store::{ServiceGroup, View};
+use skep_cluster_model::constraints::{self, Constraint};
+use skep_cluster_model::{Service, ServiceId, Task};
+use skep_cluster_store::{ServiceGroup, View};
 
 /// The affinity constraints of all services in the swarm.
 pub(super) struct AffinityRules<'a> {
@@ -90,7 +90,7 @@ impl<'a> AffinityRules<'a> {
 
     /// A task's weighted affinity preferences.
     pub(super) fn preferences_for(&self, task: &Task) -> Vec<AffinityPreference> {
-        let to_preference = |affinity: &crate::model::Affinity| {
+        let to_preference = |affinity: &skep_cluster_model::Affinity| {
             let matching_services =
                 self.live_services().filter(|service| constraints::matches_service(service, &affinity.service));
             AffinityPreference {

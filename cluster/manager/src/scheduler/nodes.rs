@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use skep_cluster_model::{FreeResources, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
+use skep_cluster_store::{View, ViewChanges};
 use skep_common::duration::SECOND_NS;
-
-use crate::model::{FreeResources, Node, NodeId, PortProtocol, ServiceId, Task, TaskState};
-use crate::store::{View, ViewChanges};
 
 /// The scheduler ranks a node last once this many tasks of the same service version have failed on it within [`FAILURE_WINDOW_NS`]. The
 /// value matches the task history, which keeps four terminated tasks per replica besides the live one.
@@ -188,9 +187,10 @@ fn compute_node_info(view: &View, node: &Arc<Node>, now_ns: i64) -> NodeInfo {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_store::create;
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::store::create;
 
     #[test]
     fn scheduler_counts_only_recent_task_failures_against_a_node() {

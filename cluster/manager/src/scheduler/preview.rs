@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools;
+use skep_cluster_api::{CheckVolumesRequest, ObjectKind, StoreAction};
+use skep_cluster_model::data_guard::waits_for_data;
+use skep_cluster_model::{Mode, Service, ServiceSpec, Task, TaskState, is_directory};
+use skep_cluster_store::{View, create, remove, update};
 
 use super::Scheduler;
-use crate::api::{CheckVolumesRequest, ObjectKind, StoreAction};
-use crate::data_guard::waits_for_data;
-use crate::inventory::{Choice, DataMap, Inventory, find_problems};
-use crate::model::{Mode, Service, ServiceSpec, Task, TaskState, is_directory};
-use crate::store::{View, create, remove, update};
+use crate::volumes::inventory::{Choice, DataMap, Inventory, find_problems};
 
 /// How many slots of a service are tried.
 const SLOTS_MAX: usize = 64;
 
 /// The warnings for a change, and the problems that its services' volumes have already.
-pub(crate) fn preview(view: &View, inventory: &Inventory, request: CheckVolumesRequest, now_ns: i64) -> Vec<String> {
+pub fn preview(view: &View, inventory: &Inventory, request: CheckVolumesRequest, now_ns: i64) -> Vec<String> {
     let (mut planned, mut task_ids, mut names) = (view.clone(), Vec::new(), BTreeSet::from_iter(request.services));
     for service in request.removed.iter().filter_map(|name| view.existing_service(name)) {
         planned.apply_speculatively(&[update(Service { pending_delete: true, ..service.clone() })], now_ns);

@@ -6,12 +6,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_model::constraints::node_spread_attribute;
+use skep_cluster_model::{FreeResources, NodeId, Resources, ServiceId, Task};
+
 use super::PlacementHints;
 use super::filters::Filter;
 use super::neighbours::AffinityPreference;
 use super::nodes::NodeInfo;
-use crate::model::constraints::node_spread_attribute;
-use crate::model::{FreeResources, NodeId, Resources, ServiceId, Task};
 
 /// A node's score; lower is better. In order: repeated failures or no support for routes, affinity-adjusted task count, utilization
 /// (fullest first) or being avoided, tasks of the service, total tasks.

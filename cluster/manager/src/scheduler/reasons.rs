@@ -4,11 +4,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use skep_cluster_model::{Node, NodeAvailability, Platform, ResourceKind};
 use skep_common::human::binary_size;
 
 use super::filters::{Filter, RejectReason};
 use super::nodes::NodeInfo;
-use crate::model::{Node, NodeAvailability, Platform, ResourceKind};
 
 /// Maximum number of constraints listed in a message.
 const LISTED_MAX: usize = 3;

@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_cluster_model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Rebalance, Service, Task, TaskSlot};
+use skep_cluster_store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 use skep_common::duration::SECOND_NS;
 
 use super::filters::Filter;
@@ -14,16 +16,14 @@ use super::neighbours::AffinityRules;
 use super::nodes::{NodeInfo, collect_node_infos};
 use super::rank::NodeQueue;
 use super::{PlacementHints, build_ranking_preferences};
-use crate::model::{MONITOR_DEFAULT_NS, Mode, NodeId, Phase, Rebalance, Service, Task, TaskSlot};
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ServiceGroup, TRANSACTION_ACTIONS_MAX, View, update};
 
 /// Interval between automatic rebalances of a service.
 const REBALANCE_INTERVAL_NS: i64 = 300 * SECOND_NS;
 
 /// The reconciler that moves running tasks.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Rebalancer;
+pub struct Rebalancer;
 
 impl Reconciler for Rebalancer {
     fn name(&self) -> &'static str {

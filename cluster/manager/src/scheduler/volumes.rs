@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{DataProblem, VolumeCopy, VolumeOperation};
+use skep_cluster_model::{Node, NodeId, Task, TaskReason, TaskState, data_guard, is_directory};
+use skep_cluster_store::{ServiceSlot, View};
+
 use super::filters::Filter;
 use super::neighbours::AffinityRules;
 use super::nodes::{NodeInfo, collect_node_infos};
 use super::reasons::explain_unschedulable;
-use crate::api::{DataProblem, VolumeCopy, VolumeOperation};
-use crate::data_guard;
-use crate::model::{Node, NodeId, Task, TaskReason, TaskState, is_directory};
-use crate::store::{ServiceSlot, View};
 
 /// Why a task must not start on this node yet.
 pub(super) fn wait_reason(view: &View, task: &Task, node: &Node) -> Option<(TaskReason, String)> {

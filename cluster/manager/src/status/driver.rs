@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_cluster_api::{Alert, AlertFormat, AlertSilence, AlertTarget, Problem, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::liveness::waiting;
+use skep_cluster_store::alerts::{alert_key, is_heartbeat, is_silence_active};
+use skep_cluster_store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 use skep_common::ErrorKind;
 use skep_common::duration::{SECOND_NS, nanoseconds, positive_duration};
 
-use super::{ControlService, propose_error_to_api};
-use crate::alerts::delivery::{Outcome, are_alerts_undeliverable};
-use crate::alerts::format::{JSON_NOTICES_MAX, Message};
-use crate::alerts::releases::next_release;
-use crate::alerts::schedule::Schedule;
-use crate::alerts::settings::Settings;
-use crate::alerts::tracker::{Notice, Time, Tracker};
-use crate::alerts::url;
-use crate::api::{Alert, AlertFormat, AlertSilence, AlertTarget, Problem, StoreAction};
-use crate::error::Error;
-use crate::liveness::waiting;
-use crate::problems::{Monitor, merge_for_alerts};
-use crate::store::alerts::{alert_key, is_heartbeat, is_silence_active};
-use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
+use crate::control::{ControlService, propose_error_to_api};
+use crate::status::alerts::delivery::{Outcome, are_alerts_undeliverable};
+use crate::status::alerts::format::{JSON_NOTICES_MAX, Message};
+use crate::status::alerts::releases::next_release;
+use crate::status::alerts::schedule::Schedule;
+use crate::status::alerts::settings::Settings;
+use crate::status::alerts::tracker::{Notice, Time, Tracker};
+use crate::status::alerts::url;
+use crate::status::problems::{Monitor, merge_for_alerts};
 
 const PASS_INTERVAL_NS: i64 = 5 * SECOND_NS;
 /// The minimum time between wake-ups of the alert loop while no alert target is configured. It keeps frequent swarm state changes from
@@ -37,7 +37,7 @@ struct Delivery {
     outcome: Outcome,
 }
 
-pub(crate) struct AlertDriver {
+pub struct AlertDriver {
     control: ControlService,
     problems: Monitor,
     /// The instant from which this driver's monotonic timestamps are measured.
@@ -54,7 +54,7 @@ pub(crate) struct AlertDriver {
 }
 
 impl ControlService {
-    pub(crate) fn alert_driver(&self, problem_monitor: Monitor) -> AlertDriver {
+    pub fn alert_driver(&self, problem_monitor: Monitor) -> AlertDriver {
         AlertDriver {
             control: self.clone(),
             problems: problem_monitor,
@@ -70,7 +70,7 @@ impl ControlService {
 
 impl AlertDriver {
     /// Runs until the leader's term ends.
-    pub(crate) async fn run(mut self) {
+    pub async fn run(mut self) {
         self.control.stop.clone().run_until_cancelled(self.run_passes()).await;
     }
 

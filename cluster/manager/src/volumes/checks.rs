@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::human::ellipsis;
-
-use super::history::History;
-use crate::api::{
+use skep_cluster_api::{
     BackupPolicy, CheckReport, OperationDetails, OperationPurpose, StoreAction, VolumeOperation, VolumePhase,
     VolumeStepResult,
 };
-use crate::store::{View, create, update};
+use skep_cluster_store::{View, create, update};
+use skep_common::human::ellipsis;
+
+use super::history::History;
 
 /// The maximum number of problems in a check's report, which has to fit into one transaction.
 const PROBLEMS_MAX: usize = 50;

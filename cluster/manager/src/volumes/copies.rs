@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
+use skep_cluster_model::{Node, NodeState, Service, Task, TaskSlot, is_directory};
+use skep_cluster_store::{View, create, remove, update};
+
 use super::data;
 use super::role::was_restored;
-use crate::api::{DataIdentity, DataProblem, ObjectKind, StoreAction, VolumeCopy, VolumeData};
-use crate::inventory::Inventory;
-use crate::model::{Node, NodeState, Service, Task, TaskSlot, is_directory};
-use crate::store::{View, create, remove, update};
+use crate::volumes::inventory::Inventory;
 
 /// Pending changes to the store's volume copy objects, collected so that each object is written once.
 pub(super) struct CopyEdits<'a> {

@@ -3,12 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::{DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation};
-use crate::data_guard;
-use crate::model::{Node, Task};
+use skep_cluster_api::{
+    DataIdentity, DataProblem, OperationDetails, StoreAction, VolumeCopy, VolumeData, VolumeOperation,
+};
+use skep_cluster_model::{Node, Task, data_guard};
+use skep_cluster_store::{View, remove_record};
+
 use crate::orchestrator::replace_task;
 use crate::reconciler::IdSource;
-use crate::store::{View, remove_record};
 
 /// The store action that edits the `VolumeData` of a volume copy. `None` if the edit changes nothing.
 pub(super) fn edit_record(view: &View, copy_id: &str, edit: impl FnOnce(&mut VolumeData)) -> Option<StoreAction> {

@@ -1,17 +1,16 @@
 //! The slots that are pinned to a drained node. Their tasks keep running, unless they have no files or their volumes are to be moved.
 
+use skep_cluster_api::{DrainMode, VolumeOperation, VolumeOperationKind, VolumePhase};
+use skep_cluster_model::data_guard::subject;
+use skep_cluster_model::{Node, Service, Task, TaskReason, is_directory};
+use skep_cluster_store::{View, create, update};
 use skep_common::duration::SECOND_NS;
 
 use super::requests::{find_missing_directory, plan_move};
-use crate::api::{DrainMode, VolumeOperation, VolumeOperationKind, VolumePhase};
-use crate::data_guard::subject;
-use crate::inventory::Displaced;
-use crate::inventory::Inventory;
-use crate::model::{Node, Service, Task, TaskReason, is_directory};
 use crate::orchestrator::replace_task;
 use crate::reconciler::{Decision, IdSource};
 use crate::scheduler::nodes_for_slots;
-use crate::store::{View, create, update};
+use crate::volumes::inventory::{Displaced, Inventory};
 
 const RETRY_DELAY_NS: i64 = 60 * SECOND_NS;
 

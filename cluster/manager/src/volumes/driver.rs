@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::{FuturesUnordered, StreamExt};
+use skep_cluster_api::{ReportVolumesRequest, StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{Store, View, update};
 use tokio_util::sync::CancellationToken;
 
+use super::exchange;
 use super::followers::{self, Followers};
 use super::steps::{Job, build_step, pending_jobs};
-use super::{probes, reports};
-use crate::api::{ReportVolumesRequest, StoreAction, VolumeOperation, VolumeStep, VolumeStepResult};
-use crate::env::Clock;
-use crate::error::Error;
-use crate::inventory::{SharedInventory, Volumes};
-use crate::store::{Store, View, update};
+use crate::volumes::inventory::{SharedInventory, Volumes};
 
 /// A volume operation, such as a move or backup, fails once its steps have kept failing for this long without making progress.
 const RETRY_LIMIT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The transport by which the leader runs the steps of volume operations on nodes.
 #[async_trait]
-pub(crate) trait StepTransport: Send + Sync + 'static {
+pub trait StepTransport: Send + Sync + 'static {
     /// Runs a step on a node, or on [`LEADER`](super::steps::LEADER). A lost connection is a retryable result.
     async fn run_step(&self, node_id: &str, step: VolumeStep, progress: &AtomicU64) -> VolumeStepResult;
 
@@ -39,7 +39,7 @@ pub(crate) trait StepTransport: Send + Sync + 'static {
     }
 }
 
-pub(crate) struct Driver {
+pub struct Driver {
     pub store: Arc<dyn Store>,
     pub transport: Arc<dyn StepTransport>,
     pub inventory: SharedInventory,
@@ -49,9 +49,8 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Runs until `stop_token` is cancelled, which also cancels the steps in progress.
-    pub(crate) async fn run(self, stop_token: CancellationToken) {
-        let loops =
-            futures::future::join4(self.run_jobs(), self.cancel_abandoned(), probes::run(&self), reports::run(&self));
+    pub async fn run(self, stop_token: CancellationToken) {
+        let loops = futures::future::join3(self.run_jobs(), self.cancel_abandoned(), exchange::run(&self));
         stop_token.run_until_cancelled(loops).await;
     }
 
@@ -131,7 +130,11 @@ impl Driver {
             let volume_step = build_step(&self.store.view(), operation, *action);
             result = match volume_step {
                 Ok(volume_step) => {
-                    crate::liveness::waiting("a node", self.transport.run_step(node, volume_step, progress)).await
+                    skep_cluster_model::liveness::waiting(
+                        "a node",
+                        self.transport.run_step(node, volume_step, progress),
+                    )
+                    .await
                 }
                 Err(error) => VolumeStepResult { error: error.to_string(), ..VolumeStepResult::default() },
             };

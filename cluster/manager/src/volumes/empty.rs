@@ -2,13 +2,14 @@
 //!
 //! Only a report from after the slot's tasks have stopped shows that. A node that is down gives none, so its slots wait.
 
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::Service;
+use skep_cluster_store::{View, update};
+
 use super::copies::CopyEdits;
-use crate::api::StoreAction;
-use crate::inventory::{Displaced, Inventory};
-use crate::model::Service;
 use crate::orchestrator::shutdown_task_action;
 use crate::scheduler::nodes_for_slots;
-use crate::store::{View, update};
+use crate::volumes::inventory::{Displaced, Inventory};
 
 /// Stops the task of a slot without files whose update needs another node. An update would wait for its successor to be placed.
 pub(super) fn stop_empty_predecessor(

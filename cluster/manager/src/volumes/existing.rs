@@ -1,15 +1,15 @@
 //! Makes the files that a node has the data that services use: for `volume use-existing`, and for a migration.
 
 use itertools::Itertools;
+use skep_cluster_api::{AcceptLossRequest, DataProblem, ObjectKind, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Node, Service};
+use skep_cluster_store::{View, remove, update};
 
 use super::copies::{CopyEdits, set_volume_nodes};
 use super::data::edit_record;
 use super::loss;
-use crate::api::{AcceptLossRequest, DataProblem, ObjectKind, StoreAction};
-use crate::error::Error;
-use crate::inventory::{DataMap, Inventory};
-use crate::model::{Node, Service};
-use crate::store::{View, remove, update};
+use crate::volumes::inventory::{DataMap, Inventory};
 
 /// Gives each replica of a service the volumes on its node, unless it has a copy already, and pins it there if the service exists. Copies
 /// on other nodes stay as they are, so `status` reports those that nothing uses.
@@ -37,7 +37,7 @@ pub(crate) fn assign(view: &View, name: &str, volumes: &[String], nodes: &[Optio
 ///
 /// # Errors
 /// The node has no such volume, a replica runs on another copy, or a node that is down may have the replica's data.
-pub(crate) fn choose(
+pub fn choose(
     view: &View,
     inventory: &Inventory,
     name: &str,

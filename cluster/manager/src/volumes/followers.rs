@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_cluster_api::{StoreAction, VolumeOperation, VolumePhase};
+use skep_cluster_store::{View, update};
 use tokio::sync::watch;
 
 use super::phases::failed;
-use crate::api::{StoreAction, VolumeOperation, VolumePhase};
-use crate::store::{View, update};
 
 /// A command that makes no poll in such an interval has ended.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
 /// The IDs of the operations that their commands last saw queued, and whether that was in the current [`INTERVAL`].
 #[derive(Clone, Default)]
-pub(crate) struct Followers(watch::Sender<BTreeMap<String, bool>>);
+pub struct Followers(watch::Sender<BTreeMap<String, bool>>);
 
 impl Followers {
     pub(crate) fn record_poll(&self, operation: &VolumeOperation) {

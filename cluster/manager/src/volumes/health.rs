@@ -2,23 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::OperationPurpose::{Backup, Check, Prune, SwarmBackup, Verify};
+use skep_cluster_api::{BackupHealth, OperationDetails, VolumeCopy, VolumeOperation, VolumePhase};
+use skep_cluster_model::catalog::Snapshot;
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 
 use super::checks::{is_lost, last_report};
 use super::history::{History, Subject, data_id_of_run, next_runs, subjects};
 use super::role::{UNDECIDED, backup_role};
 use super::schedule::timetable;
-use crate::api::OperationPurpose::{Backup, Check, Prune, SwarmBackup, Verify};
-use crate::api::{BackupHealth, OperationDetails, VolumeCopy, VolumeOperation, VolumePhase};
-use crate::catalog::Snapshot;
-use crate::store::View;
 
 /// How long a scheduled backup may wait for other operations, unless its next run is due sooner.
 const OVERDUE_NS: i64 = 3600 * SECOND_NS;
 /// A backup that still runs at the time of the next one is overdue, once it has taken this long.
 const RUN_MIN_NS: i64 = 120 * SECOND_NS;
 
-pub(crate) fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
+pub fn backup_health(view: &View, now_ns: i64) -> Vec<BackupHealth> {
     let operation_history = History::new(view);
     // Collects one entry for each backup target and backed-up item (a volume or the swarm state) in the health report. The value lists the
     // upcoming scheduled operations.

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{
+    BackupConsistency, ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation,
+    VolumePhase,
+};
+use skep_cluster_model::calendar::timetable::RETRY_DELAYS;
+use skep_cluster_store::{View, remove, remove_record, update};
 use skep_common::duration::SECOND_NS;
 
 use super::checks::{is_lost, last_report};
 use super::requests::is_left_behind;
 use super::sets::has_hooks;
 use super::verify::leaves_failure_open;
-use crate::api::{
-    BackupConsistency, ObjectKind, OperationDetails, OperationPurpose, StoreAction, VolumeCopy, VolumeOperation,
-    VolumePhase,
-};
-use crate::model::calendar::timetable::RETRY_DELAYS;
 use crate::reconciler::Decision;
-use crate::store::{View, remove, remove_record, update};
 
 /// How long an operation is kept if a later one of its kind had the same outcome. A client may still be waiting for it.
 const SUPERSEDED_RETENTION_NS: i64 = 600 * SECOND_NS;
@@ -224,7 +224,7 @@ pub(super) fn remove_old_operations(history: &History<'_>, now_ns: i64, decision
 }
 
 /// Removes an operation with its details.
-pub(crate) fn remove_operation(view: &View, id: &str) -> Vec<StoreAction> {
+pub fn remove_operation(view: &View, id: &str) -> Vec<StoreAction> {
     let details = view.record::<OperationDetails>(id).map(|_| remove_record::<OperationDetails>(id));
     details.into_iter().chain([remove(ObjectKind::VolumeOperation, id)]).collect()
 }

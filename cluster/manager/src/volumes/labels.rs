@@ -1,9 +1,8 @@
 //! The service labels that configure backups: `skep.backup.exclude` and `skep.backup.verify.*`.
 
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Schedule, ServiceSpec};
 use skep_common::duration::parse_positive_nanoseconds;
-
-use crate::error::Error;
-use crate::model::{Schedule, ServiceSpec};
 
 pub(super) const EXCLUDE: &str = "skep.backup.exclude";
 const VERIFY_PREFIX: &str = "skep.backup.verify";

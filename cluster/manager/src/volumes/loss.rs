@@ -1,13 +1,13 @@
 //! `volume accept-loss`: lets tasks start without the data that they wait for.
 
 use itertools::Itertools;
+use skep_cluster_api::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
+use skep_cluster_model::Node;
+use skep_cluster_model::data_guard::waits_for_data;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{View, remove, update};
 
 use super::data::edit_record;
-use crate::api::{AcceptLossRequest, AcceptLossResponse, DataProblem, ObjectKind, StoreAction, VolumeCopy};
-use crate::data_guard::waits_for_data;
-use crate::error::Error;
-use crate::model::Node;
-use crate::store::{View, remove, update};
 
 /// Returns the store actions for `volume accept-loss`, which lets tasks start without the volume data that they are waiting for. No volume
 /// file or backup snapshot is deleted.
@@ -15,10 +15,7 @@ use crate::store::{View, remove, update};
 /// # Errors
 /// Fails unless the request matches exactly one volume with lost data. Also fails if the data may still be recovered, because its node is
 /// down or a move or restore is in progress.
-pub(crate) fn accept(
-    view: &View,
-    request: &AcceptLossRequest,
-) -> Result<(Vec<StoreAction>, AcceptLossResponse), Error> {
+pub fn accept(view: &View, request: &AcceptLossRequest) -> Result<(Vec<StoreAction>, AcceptLossResponse), Error> {
     let volume_copy = find_affected_copy(view, request)?;
     let VolumeCopy { name, hostname, .. } = volume_copy;
     let mut operations = view.operations().filter(|it| !it.has_ended() && !it.is_backup() && it.volumes.contains(name));

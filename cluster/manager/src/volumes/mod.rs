@@ -3,49 +3,53 @@
 //! [`VolumeReconciler`] makes every decision, as a pure function of the store and the inventory. The [`driver`] only has nodes execute the [`steps`] of
 //! each operation's current phase, and stores the outcome. `docs/design/volumes.md` has the phases and their invariants.
 
+pub(crate) mod calls;
 pub(crate) mod checks;
 mod copies;
 pub(crate) mod data;
 mod drain;
-pub(crate) mod driver;
+pub mod driver;
 mod empty;
-pub(crate) mod existing;
+mod exchange;
+pub mod existing;
 pub(crate) mod followers;
 mod health;
 mod history;
+pub mod inventory;
 mod labels;
-pub(crate) mod loss;
+pub mod loss;
 mod phases;
-pub(crate) mod probes;
+pub mod probes;
 mod recovery;
-mod reports;
 pub(crate) mod requests;
 pub(crate) mod restore;
-pub(crate) mod role;
+pub mod role;
 mod schedule;
 mod sets;
 pub(crate) mod state_password;
-pub(crate) mod steps;
+pub mod steps;
 mod tasks;
 pub(crate) mod verify;
 
 use std::collections::BTreeSet;
 
-pub(crate) use self::health::{awaits_first_retry, backup_health};
+use skep_cluster_api::{VolumeOperation, VolumePhase};
+use skep_cluster_model::calendar::timetable::RECHECK_NS;
+use skep_cluster_model::{Service, ServiceId};
+use skep_cluster_store::{ChangeReader, View};
+
+pub(crate) use self::health::awaits_first_retry;
+pub use self::health::backup_health;
 use self::history::History;
-pub(crate) use self::history::remove_operation;
+pub use self::history::remove_operation;
 pub(crate) use self::labels::check_backup_labels;
-pub(crate) use self::recovery::distrust_saved_volumes;
-use crate::api::{VolumeOperation, VolumePhase};
-use crate::inventory::{Inventory, SharedInventory};
-use crate::model::calendar::timetable::RECHECK_NS;
-use crate::model::{Service, ServiceId};
+pub use self::recovery::distrust_saved_volumes;
 use crate::reconciler::{Decision, IdSource, Reconciler};
-use crate::store::{ChangeReader, View};
+use crate::volumes::inventory::{Inventory, SharedInventory};
 
 /// The reconciler of volume copies and operations.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeReconciler {
+pub struct VolumeReconciler {
     reader: ChangeReader,
     inventory: SharedInventory,
     /// The services with data volumes.
@@ -57,7 +61,7 @@ pub(crate) struct VolumeReconciler {
 }
 
 impl VolumeReconciler {
-    pub(crate) fn new(inventory: SharedInventory) -> Self {
+    pub fn new(inventory: SharedInventory) -> Self {
         Self { inventory, ..Self::default() }
     }
 
@@ -144,7 +148,7 @@ impl Reconciler for VolumeReconciler {
         if !decision.changes.is_empty() {
             return decision;
         }
-        let displaced = crate::inventory::displaced_slots(view);
+        let displaced = crate::volumes::inventory::displaced_slots(view);
         match empty::release_empty_slot(view, &inventory, &displaced)
             .or_else(|| empty::stop_empty_predecessor(view, &inventory, &displaced, now_ns))
         {

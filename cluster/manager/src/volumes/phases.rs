@@ -1,6 +1,10 @@
 //! The state machine of a volume operation such as a move, backup or restore. It decides when the operation starts, enters its next phase
 //! or fails.
 
+use skep_cluster_api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
+use skep_cluster_api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
+use skep_cluster_model::{Node, NodeAvailability, Task};
+use skep_cluster_store::{View, update};
 use skep_common::duration::{self, SECOND_NS};
 
 use super::history::History;
@@ -9,11 +13,7 @@ use super::restore::has_current_data;
 use super::steps::store_details;
 use super::tasks::{self, Verdict};
 use super::{checks, sets, verify};
-use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
-use crate::api::{BackupConsistency, StoreAction, VolumeOperation, VolumePhase};
-use crate::model::{Node, NodeAvailability, Task};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::{View, update};
 
 const TIMEOUT_DEFAULT_NS: i64 = 6 * 3600 * SECOND_NS;
 /// How long a node may be down, for example while its agent restarts, before its operations fail.
@@ -303,7 +303,7 @@ fn changed_precondition(view: &View, operation: &VolumeOperation) -> Option<Stri
         return Some(format!("cancelled: node {} is no longer drained", source.hostname()));
     }
     let names = view.connected_volumes(&operation.volumes, &operation.source);
-    (names.iter().filter(|name| !crate::model::is_directory(name)).ne(&operation.volumes))
+    (names.iter().filter(|name| !skep_cluster_model::is_directory(name)).ne(&operation.volumes))
         .then(|| "a service mounts more volumes than when the move began: start it again".to_owned())
 }
 

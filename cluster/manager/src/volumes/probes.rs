@@ -2,41 +2,31 @@
 //! cluster store, increments their generation counters, and marks them as protected from pruning.
 //!
 //! A volume's generation is raised on the node's disk first and in the store afterwards, so only an outdated copy of the volume is ever
-//! behind the store. [`ProbePlanner`] makes the decisions, and [`run`] does the I/O.
+//! behind the store. [`ProbePlanner`] makes the decisions, and `exchange` does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt};
+use skep_cluster_api::{
+    DataFinding, DataProblem, DataRule, ObjectKind, StoreAction, VolumeCopy, VolumeData, VolumeOperation, VolumeProbe,
+    VolumeStepResult,
+};
+use skep_cluster_model::{Node, NodeState, Task, TaskId, data_guard, is_directory};
+use skep_cluster_store::{View, remove, update};
 
 use super::data::edit_record;
-use super::driver::Driver;
-use crate::api::{
-    DataFinding, DataProbe, DataProblem, DataRule, ObjectKind, StoreAction, VolumeAction, VolumeCopy, VolumeData,
-    VolumeOperation, VolumeProbe, VolumeStep, VolumeStepResult,
-};
-use crate::data_guard;
-use crate::inventory::{Inventory, SharedInventory};
-use crate::model::{Node, NodeState, Task, TaskId, is_directory};
-use crate::store::{TRANSACTION_ACTIONS_MAX, View, batch_into_transactions, remove, update};
+use super::inventory::collector::{CONCURRENT_NODES, ROUND};
+use crate::volumes::inventory::{Inventory, SharedInventory, prune_protection};
 
-/// The interval between rounds in which the leader checks volumes on their nodes. A volume is checked in every round while it has a
-/// problem, and for [`FOLLOW_UP_ROUNDS`] rounds after its record, node or tasks change.
-const ROUND: Duration = Duration::from_secs(2);
-/// How many extra rounds a volume is checked for after a change such as a task start. The extra checks let the node detect the first files
-/// that the new task writes.
+/// A volume is checked in every round while it has a problem, and for this many rounds after its record, node or tasks change. The extra
+/// checks let the node detect the first files that a new task writes.
 const FOLLOW_UP_ROUNDS: u64 = 5;
 /// Every volume is checked at least once in this many intervals of `ROUND`. If a node's disk is rolled back by less than that time, the
 /// rollback may go undetected.
 const ROUNDS_PER_PERIOD: u64 = 15;
-/// Probe results that arrive within this time share a Raft entry. It also bounds the cost of planning probes while the store is busy.
-const BATCH_WINDOW: Duration = Duration::from_millis(100);
-const TIMEOUT: Duration = Duration::from_secs(10);
-const CONCURRENT_NODES: usize = 64;
 
 /// A request to one node to compare its volumes with the store.
-pub(crate) struct Probe {
+pub struct Probe {
     pub node_id: String,
     /// The check that the node should run on each volume, including the data that the volume is expected to hold. The key is the volume
     /// name.
@@ -70,7 +60,7 @@ struct LastProbe {
 
 /// Decides which volume copies to probe, and which results to store. A new planner probes all copies.
 #[derive(Default)]
-pub(crate) struct ProbePlanner {
+pub struct ProbePlanner {
     /// When and why each volume was last checked on its node, keyed by `VolumeCopy` ID.
     last: BTreeMap<String, LastProbe>,
     busy_nodes: BTreeSet<String>,
@@ -78,7 +68,7 @@ pub(crate) struct ProbePlanner {
 
 impl ProbePlanner {
     /// The probes to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
-    pub(crate) fn plan(&mut self, view: &View, inventory: &Inventory, elapsed: Duration) -> Vec<Probe> {
+    pub fn plan(&mut self, view: &View, inventory: &Inventory, elapsed: Duration) -> Vec<Probe> {
         let probe_round = elapsed.as_secs() / ROUND.as_secs();
         let held_copies = copies_of_operations(view, VolumeOperation::holds_tasks);
         // Do not increment the generation counter of volumes that are being moved or restored. The generation of the destination volume is
@@ -142,7 +132,7 @@ impl ProbePlanner {
         {
             expected_data.set_rule(DataRule::RefuseOutdated);
         }
-        let protection = view.prune_protection(copy).unwrap_or_default();
+        let protection = prune_protection(view, copy).unwrap_or_default();
         let probe_trigger = Trigger {
             copy_version: copy.meta.unwrap_or_default().version,
             node_since_ns: node.status.since_ns,
@@ -178,7 +168,7 @@ impl ProbePlanner {
 
     /// Converts a node's volume check results into atomic groups of store actions. A volume whose result is missing or stale is checked
     /// again in the next round.
-    pub(crate) fn finish(
+    pub fn finish(
         &mut self,
         view: &View,
         inventory: &SharedInventory,
@@ -214,7 +204,7 @@ impl ProbePlanner {
     }
 
     /// Schedules every known volume to be checked again on its node in the next polling round.
-    fn repeat_all(&mut self) {
+    pub(super) fn repeat_all(&mut self) {
         self.last
             .values_mut()
             .for_each(|last_probe| last_probe.repeats_until = last_probe.repeats_until.max(last_probe.round + 1));
@@ -244,7 +234,7 @@ fn live_tasks_by_volume<'a>(view: &'a View, node: &Node) -> BTreeMap<String, Vec
 
 /// Returns the store actions that save the result of checking one volume on its node. Committing them fails with a version conflict if the
 /// `VolumeCopy` or `VolumeData` record has changed in the meantime.
-pub(crate) fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
+pub fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFinding) -> Vec<StoreAction> {
     let mut tasks = view.tasks_using_volumes(std::slice::from_ref(&copy.name), &copy.node_id);
     tasks.retain(|task| task.is_desired_to_run() && task.is_on_its_node());
     let is_claimed_by_replica = view.slots_keeping(copy).next().is_some();
@@ -269,62 +259,4 @@ pub(crate) fn record_finding(view: &View, copy: &VolumeCopy, finding: &DataFindi
     });
     let confirm_action = copy.is_unconfirmed.then(|| update(VolumeCopy { is_unconfirmed: false, ..copy.clone() }));
     record_update.into_iter().chain(confirm_action).collect()
-}
-
-/// Probes the nodes' volumes for as long as the store exists. A node that hangs does not delay the others.
-pub(crate) async fn run(operation_driver: &Driver) {
-    let (mut planner, mut store_watch, started_at) =
-        (ProbePlanner::default(), operation_driver.store.watch(), operation_driver.clock.instant());
-    let mut pending_probes = FuturesUnordered::new();
-    loop {
-        store_watch.mark_unchanged();
-        let elapsed = operation_driver.clock.instant().duration_since(started_at);
-        let due_probes = planner.plan(&operation_driver.store.view(), &operation_driver.inventory.get(), elapsed);
-        pending_probes.extend(due_probes.into_iter().map(|probe| send(operation_driver, probe)));
-        let mut probe_results = Vec::new();
-        // Cancel safe: the probes stay in `pending_probes`.
-        tokio::select! {
-            biased;
-            Some(result) = pending_probes.next() => probe_results.push(result),
-            changed = store_watch.changed() => if changed.is_err() { return },
-            () = operation_driver.clock.sleep(ROUND) => continue,
-        }
-        let mut batch_timer = operation_driver.clock.sleep(BATCH_WINDOW);
-        loop {
-            tokio::select! {
-                biased;
-                Some(result) = pending_probes.next() => probe_results.push(result),
-                () = &mut batch_timer => break,
-            }
-        }
-        let (view, mut action_groups) = (operation_driver.store.view(), Vec::new());
-        for (probe, result) in probe_results {
-            action_groups.extend(planner.finish(&view, &operation_driver.inventory, &probe, result.as_ref()));
-        }
-        for batch in batch_into_transactions(action_groups, TRANSACTION_ACTIONS_MAX) {
-            if let Err(error) = operation_driver.store.propose(batch.actions).await {
-                tracing::debug!(%error, "cannot store the results of volume probes; repeating them");
-                planner.repeat_all();
-            }
-        }
-    }
-}
-
-async fn send(driver: &Driver, probe: Probe) -> (Probe, Option<VolumeStepResult>) {
-    let volumes = Vec::from_iter(probe.volumes.keys().cloned());
-    let probe_step = VolumeStep {
-        action: VolumeAction::Probe.into(),
-        operation: Some(VolumeOperation { volumes, ..VolumeOperation::default() }),
-        probe: Some(DataProbe { volumes: probe.volumes.clone() }),
-        ..VolumeStep::default()
-    };
-    let progress = AtomicU64::new(0);
-    let result = driver.clock.timeout(TIMEOUT, driver.transport.run_step(&probe.node_id, probe_step, &progress)).await;
-    match result {
-        Ok(result) if result.error.is_empty() => (probe, Some(result)),
-        failed_result => {
-            tracing::debug!(node = probe.node_id, result = ?failed_result, "cannot probe the volumes of a node");
-            (probe, None)
-        }
-    }
 }

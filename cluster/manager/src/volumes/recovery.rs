@@ -1,17 +1,18 @@
 //! Adjusts the cluster state after the swarm is restored from a snapshot. The snapshot's records of volume locations and operations may no
 //! longer match the nodes.
 
+use skep_cluster_api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
+use skep_cluster_model::TaskState;
+use skep_cluster_store::{View, remove, update};
+
 use super::history::remove_operation;
 use super::phases::failed;
 use super::role::suspend_writes;
-use crate::api::{ObjectKind, StoreAction, VolumeCopy, VolumeOperation};
-use crate::model::TaskState;
-use crate::store::{View, remove, update};
 
 /// Returns the store actions to apply after the swarm is restored from a snapshot. They make tasks wait until their nodes confirm that the
 /// volumes exist, and end unfinished volume operations without deleting any volume. They also suspend writes to backup repositories and
 /// alert notifications.
-pub(crate) fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
+pub fn distrust_saved_volumes(view: &View, now_ns: i64) -> Vec<StoreAction> {
     let mark_unconfirmed = |copy: &VolumeCopy| update(VolumeCopy { is_unconfirmed: true, ..copy.clone() });
     let mut actions: Vec<_> = view.volume_copies().values().map(|copy| mark_unconfirmed(copy)).collect();
     actions.push(suspend_writes(view));

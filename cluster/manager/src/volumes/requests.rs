@@ -1,6 +1,13 @@
 //! Validates a request for a move, backup or prune, and resolves it to operations. Has the checks that all operations share.
 
 use itertools::Itertools;
+use skep_cluster_api::OperationPurpose::{Backup, Move, Restore};
+use skep_cluster_api::{
+    BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Node, NodeAvailability, is_directory};
+use skep_cluster_store::View;
 use skep_common::names::check_volume_name;
 
 use super::labels::EXCLUDE;
@@ -8,13 +15,8 @@ use super::phases::stops_tasks;
 use super::role::write_refusal;
 use super::sets::{for_set, merged_policies, source_copies, unit_of_copy};
 use super::state_password::{Content, check_content};
-use crate::api::OperationPurpose::{Backup, Move, Restore};
-use crate::api::{BackupPolicy, BackupTarget, StartOperationRequest, VolumeCopy, VolumeOperation, VolumeOperationKind};
-use crate::error::Error;
-use crate::inventory::Inventory;
-use crate::model::{Node, NodeAvailability, is_directory};
 use crate::scheduler::nodes_for_slots;
-use crate::store::View;
+use crate::volumes::inventory::Inventory;
 
 /// The maximum number of slots whose tasks an operation may stop. Switching to the destination changes the service and the pending task of
 /// each slot in one transaction.

@@ -1,21 +1,21 @@
 //! Plans a restore: which replica is meant, which snapshots it gets, and on which node.
 
 use itertools::Itertools;
+use skep_cluster_api::{
+    BackupPolicy, CatalogEntry, OperationPurpose, RestoreItem, StartRestoreRequest, StartRestoreResponse, VolumeCopy,
+    VolumeOperation, VolumeStepResult,
+};
+use skep_cluster_model::Node;
+use skep_cluster_model::catalog::{self, RestoreQuery, Selection, Snapshot};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 
 use super::checks::damaged_snapshots;
 use super::requests::{check_operation, check_slots_fit, find_target, only_copy, relevant_copies, valid_name};
 use super::role::backup_role;
 use super::sets::unit_of_copy;
-use crate::api::{
-    BackupPolicy, CatalogEntry, OperationPurpose, RestoreItem, StartRestoreRequest, StartRestoreResponse, VolumeCopy,
-    VolumeOperation, VolumeStepResult,
-};
-use crate::catalog::{self, RestoreQuery, Selection, Snapshot};
-use crate::error::Error;
-use crate::inventory::Inventory;
-use crate::model::Node;
-use crate::store::View;
+use crate::volumes::inventory::Inventory;
 
 /// Snapshots made by skep 0.2.0 are not grouped into backup sets. Those of one task count as one backup if their dates are this close.
 const LEGACY_SET_SPAN_NS: u64 = 3600 * SECOND_NS.unsigned_abs();

@@ -1,9 +1,9 @@
 //! Tracks the writer ID that identifies this swarm in backup repositories, and whether the swarm may write to them. This matters because a
 //! swarm restored from a snapshot uses the same repositories as the original swarm.
 
-use crate::api::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
-use crate::error::Error;
-use crate::store::View;
+use skep_cluster_api::{BackupRole, BackupWriter, OperationPurpose, StoreAction, VolumeOperation};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
 
 const ROLE_KEY: &str = "swarm";
 pub(crate) const UNDECIDED: &str = "this swarm was restored from a snapshot, and writes to no repository yet: run `skep backup resume \
@@ -49,7 +49,7 @@ pub(super) fn suspend_writes(view: &View) -> StoreAction {
 
 /// Returns the store action that gives the swarm a new ID for writing to backup repositories after it is recovered from a single manager.
 /// That manager's disk may be a clone, so the original swarm may still use the old ID. Backups continue to run.
-pub(crate) fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
+pub fn separate_writer(view: &View, new_id: String) -> Option<StoreAction> {
     let role = backup_role(view);
     let mut original_writer = role.writer.filter(|_| maintains_repositories(view))?;
     // If the swarm was recovered before and the operator has not confirmed that recovery yet, carry the earlier backup writer IDs forward.

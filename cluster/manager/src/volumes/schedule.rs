@@ -4,6 +4,11 @@
 use std::collections::BTreeSet;
 
 use itertools::Itertools;
+use skep_cluster_api::OperationPurpose::{Backup, Check, Prune, SwarmBackup};
+use skep_cluster_api::{BackupPolicy, BackupTarget, VolumeCopy, VolumeOperation};
+use skep_cluster_model::calendar::timetable::{RETRY_DELAYS, Timetable, retry_time};
+use skep_cluster_model::{Schedule, Service};
+use skep_cluster_store::{View, create, update};
 use skep_common::duration::SECOND_NS;
 
 use super::checks::{is_lost, repository_operation, saved_backups, time_of_unchecked_damage};
@@ -13,12 +18,7 @@ use super::requests::find_obstacle;
 use super::role::maintains_repositories;
 use super::sets::{for_set, merged_policies, policies_of_copy, retention, unit_of_copy};
 use super::verify::scheduled_verifications;
-use crate::api::OperationPurpose::{Backup, Check, Prune, SwarmBackup};
-use crate::api::{BackupPolicy, BackupTarget, VolumeCopy, VolumeOperation};
-use crate::model::calendar::timetable::{RETRY_DELAYS, Timetable, retry_time};
-use crate::model::{Schedule, Service};
 use crate::reconciler::{Decision, IdSource};
-use crate::store::{View, create, update};
 
 const HOUR_NS: i64 = 3600 * SECOND_NS;
 /// The schedule of backup repository checks and prunes. Users cannot choose it.

@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{
+    BackupConsistency, BackupPolicy, BackupRetention, OperationDetails, VolumeCopy, VolumeOperation,
+};
+use skep_cluster_model::{Service, is_directory};
+use skep_cluster_store::{ServiceSlot, View};
 
 use super::labels::excluded_volumes;
-use crate::api::{BackupConsistency, BackupPolicy, BackupRetention, OperationDetails, VolumeCopy, VolumeOperation};
-use crate::model::{Service, is_directory};
-use crate::store::{ServiceSlot, View};
 
 /// Whether a mount source of the replica slot, which may be a template, expands to this volume copy's name.
 fn names_copy(view: &View, (service, slot): ServiceSlot<'_>, source: &str, copy: &VolumeCopy) -> bool {

@@ -1,11 +1,12 @@
 //! **The swarm's state has a password of its own.** A node gets the password of each target to which it backs up a volume, and the state
 //! has every secret. Targets that already share one keep working.
 
+use skep_cluster_api::{BackupTarget, VolumeOperationKind};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
+
 use super::requests::find_target;
 use super::steps::repository_access;
-use crate::api::{BackupTarget, VolumeOperationKind};
-use crate::error::Error;
-use crate::store::View;
 
 /// What a target is used for.
 #[derive(Clone, Copy, PartialEq, Eq)]

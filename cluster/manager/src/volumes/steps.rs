@@ -2,6 +2,14 @@
 
 use itertools::Itertools;
 use prost::Message;
+use skep_cluster_api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
+use skep_cluster_api::{
+    BackupTarget, BlobKind, CheckReport, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
+    VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, Mode, Node, blob_references};
+use skep_cluster_store::{View, update};
 
 use super::history::last_restore_ns;
 use super::phases::failed;
@@ -9,14 +17,6 @@ use super::requests::find_target;
 use super::role::{backup_role, maintains_repositories, write_refusal};
 use super::sets::source_details;
 use super::{checks, data, verify};
-use crate::api::OperationPurpose::{Backup, Check, Move, Prune, Restore, SwarmBackup, Verify};
-use crate::api::{
-    BackupTarget, BlobKind, CheckReport, ContainerSpec, OperationDetails, RepositoryAccess, StoreAction, VolumeAction,
-    VolumeOperation, VolumePhase, VolumeStep, VolumeStepResult,
-};
-use crate::error::Error;
-use crate::model::{Blob, Mode, Node, blob_references};
-use crate::store::{View, update};
 
 /// For this long after a restore, scheduled backups of the volume remove no snapshot, because the operator may need another attempt.
 const RECOVERY_NS: u64 = 24 * 3600 * skep_common::duration::SECOND_NS.unsigned_abs();
@@ -25,11 +25,11 @@ const RECOVERY_NS: u64 = 24 * 3600 * skep_common::duration::SECOND_NS.unsigned_a
 const DETAILS_BYTES_MAX: usize = 900 << 10;
 
 /// The placeholder node ID that stands for the leader's own node.
-pub(crate) const LEADER: &str = "";
+pub const LEADER: &str = "";
 
 /// Steps that are executed in order, and repeated from the first after a temporary error.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Job {
+pub struct Job {
     pub operation_id: String,
     pub phase: VolumePhase,
     /// The steps, each with the ID of the node that executes it.
@@ -39,7 +39,7 @@ pub(crate) struct Job {
 impl Job {
     /// Looks up the volume operation that this job belongs to. Returns `None` if the operation was removed or this job is no longer among
     /// its pending jobs.
-    pub(crate) fn operation<'a>(&self, view: &'a View) -> Option<&'a VolumeOperation> {
+    pub fn operation<'a>(&self, view: &'a View) -> Option<&'a VolumeOperation> {
         let operation: &VolumeOperation = view.volume_operations().get(&self.operation_id)?;
         pending_jobs(operation).contains(self).then_some(operation)
     }
@@ -73,7 +73,7 @@ impl Job {
     }
 
     /// The changes that store the job's final outcome.
-    pub(crate) fn record_result(
+    pub fn record_result(
         &self,
         view: &View,
         result: &VolumeStepResult,
@@ -139,7 +139,7 @@ pub(crate) fn store_details(view: &View, id: &str, details: OperationDetails) ->
 
 /// Returns the jobs that nodes must run in the current phase of a volume operation. Each job is a sequence of steps, and different jobs can
 /// run concurrently.
-pub(crate) fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
+pub fn pending_jobs(operation: &VolumeOperation) -> Vec<Job> {
     use VolumeAction as Action;
     use VolumePhase::{Copying, Finalizing, Uploading};
     let new_job = |steps: &[(&str, Action)]| Job {
@@ -186,7 +186,7 @@ fn cleanup_action(operation: &VolumeOperation, node: &str) -> VolumeAction {
 }
 
 /// Builds the request for one step of a volume operation, with only the secrets that this step needs.
-pub(crate) fn build_step(view: &View, operation: &VolumeOperation, action: VolumeAction) -> Result<VolumeStep, Error> {
+pub fn build_step(view: &View, operation: &VolumeOperation, action: VolumeAction) -> Result<VolumeStep, Error> {
     use VolumeAction as Action;
     let mut volume_step = VolumeStep {
         action: action.into(),
@@ -274,7 +274,7 @@ fn current_data(blob: &Blob) -> Option<Vec<u8>> {
 
 pub(crate) fn repository_access(view: &View, target: &BackupTarget) -> Result<RepositoryAccess, Error> {
     let read_secret = |name: &str| {
-        crate::model::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
+        skep_cluster_model::check_may_leave_managers(view.proxy_options(), name).map_err(Error::bad_argument)?;
         let secret_value =
             view.blobs_named(name).find(|blob| blob.kind == BlobKind::Secret).and_then(|blob| current_data(blob));
         // The error omits the secret's name, because a user may have passed the password itself as the name.

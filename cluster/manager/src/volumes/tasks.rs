@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
+use skep_cluster_model::{MONITOR_DEFAULT_NS, Node, NodeId, SlotState, Task, TaskState};
+use skep_cluster_store::{View, remove, update};
+
 use super::copies::{CopyEdits, set_volume_nodes};
 use super::data;
-use crate::api::{ObjectKind, StoreAction, VolumeOperation, VolumeOperationKind};
-use crate::model::{MONITOR_DEFAULT_NS, Node, NodeId, SlotState, Task, TaskState};
 use crate::orchestrator::{replace_task, shutdown_task_action};
 use crate::reconciler::IdSource;
-use crate::store::{View, remove, update};
 
 /// The tasks that mount the operation's volumes on its nodes.
 pub(super) fn affected_tasks<'a>(view: &'a View, operation: &VolumeOperation) -> Vec<&'a Task> {

@@ -1,20 +1,20 @@
 //! Plans verifications: restores into scratch volumes, which a command then tests in the service's image.
 
 use itertools::Itertools;
+use skep_cluster_api::{
+    BackupPolicy, CatalogEntry, DataIdentity, MountType, OperationDetails, OperationPurpose, RestoreItem,
+    StartVerificationRequest, VolumeCopy, VolumeOperation, VolumePhase, VolumeStepResult,
+};
+use skep_cluster_model::catalog::{RestoreQuery, Snapshot};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Service, Task};
+use skep_cluster_store::{ServiceSlot, View};
 
 use super::history::{History, subjects};
 use super::labels::{VERIFY_COMMAND, VerifySettings};
 use super::requests::{check_operation, valid_name};
 use super::restore::{Replica, volume_of};
 use super::sets::{for_set, policies_of_copy, source_copies};
-use crate::api::{
-    BackupPolicy, CatalogEntry, DataIdentity, MountType, OperationDetails, OperationPurpose, RestoreItem,
-    StartVerificationRequest, VolumeCopy, VolumeOperation, VolumePhase, VolumeStepResult,
-};
-use crate::catalog::{RestoreQuery, Snapshot};
-use crate::error::Error;
-use crate::model::{Service, Task};
-use crate::store::{ServiceSlot, View};
 
 /// Validates a request to verify a backup, and returns the verification operation, which has no ID yet. `snapshot_listing` lists the
 /// snapshots in the requested backup target.

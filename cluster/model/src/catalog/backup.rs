@@ -1,10 +1,11 @@
 //! Plans a new backup snapshot: chooses the snapshot chain (origin) that it extends or starts, and builds the tags that record its owner
 //! and ancestry.
 
+use skep_cluster_api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginPosition};
+
 use super::identity::{advance, position_of};
 use super::snapshot::{SKEP_TAG, Sets, Snapshot, heads, snapshots_of};
 use super::{describe_volume, is_clearly_later, short_digest, to_timestamp};
-use crate::api::{BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OriginPosition};
 
 /// One attempt to save a set of backup snapshots.
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,8 @@
 //! How moves, restores and replacements change the identity of a volume's data.
 
+use skep_cluster_api::{BackupWriter, CatalogEntry, DataIdentity, OriginPosition, RestoreItem};
+
 use super::snapshot::{Snapshot, heads, snapshots_of};
-use crate::api::{BackupWriter, CatalogEntry, DataIdentity, OriginPosition, RestoreItem};
 use crate::data_guard;
 use crate::error::Error;
 

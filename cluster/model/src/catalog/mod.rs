@@ -14,10 +14,13 @@ mod identity;
 mod origins;
 mod removal;
 mod retention;
-mod select;
+pub mod select;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+
+use jiff::Timestamp;
+use skep_common::duration::SECOND_NS;
 
 pub use backup::{BackupRequest, SnapshotPlan};
 pub use identity::{
@@ -26,9 +29,6 @@ pub use identity::{
 pub use removal::select_for_removal;
 pub use select::{RestoreQuery, Selection, select};
 pub use snapshot::{SKEP_TAG, Snapshot};
-
-use jiff::Timestamp;
-use skep_common::duration::SECOND_NS;
 
 /// Whether `time_ns` is later than `other_ns` by more than the clock skew of a healthy swarm.
 fn is_clearly_later(time_ns: i64, other_ns: i64) -> bool {

@@ -1,9 +1,9 @@
 //! Decides which snapshots `backup rm` removes.
 
 use itertools::Itertools;
+use skep_cluster_api::{BackupWriter, CatalogEntry, SnapshotRemoval};
 
 use super::snapshot::{Sets, Snapshot, snapshots_of};
-use crate::api::{BackupWriter, CatalogEntry, SnapshotRemoval};
 use crate::error::Error;
 
 /// The length of the IDs that `backup ls` prints. A shorter prefix is probably a mistake.

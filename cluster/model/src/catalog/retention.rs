@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use itertools::Itertools;
 use jiff::tz::TimeZone;
+use skep_cluster_api::{BackupPolicy, BackupRetention, CatalogEntry};
 
 use super::backup::{BackupRequest, policy_key};
 use super::snapshot::{Sets, Snapshot, heads, snapshots_of};
-use crate::api::{BackupPolicy, BackupRetention, CatalogEntry};
 use crate::error::Error;
 
 impl BackupRequest<'_> {

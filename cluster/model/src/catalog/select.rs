@@ -2,10 +2,10 @@
 
 use jiff::Timestamp;
 use jiff::tz::Offset;
+use skep_cluster_api::{BackupWriter, CatalogEntry, DataIdentity};
 
 use super::snapshot::{Sets, Snapshot, snapshots_of};
 use super::{describe_volume, is_clearly_later};
-use crate::api::{BackupWriter, CatalogEntry, DataIdentity};
 use crate::error::Error;
 
 const IN_THE_FUTURE: &str = "which is in the future by this host's clock";
@@ -218,7 +218,7 @@ impl<'a> Selector<'a> {
 
 impl RestoreQuery<'_> {
     /// Fails if `chosen` was not asked for by name, and another swarm has saved it from its own copy after the state that the volume has.
-    pub(crate) fn check_not_diverged(&self, entries: &[CatalogEntry], chosen: &CatalogEntry) -> Result<(), Error> {
+    pub fn check_not_diverged(&self, entries: &[CatalogEntry], chosen: &CatalogEntry) -> Result<(), Error> {
         let is_named =
             !self.origin.is_empty() || !self.host.is_empty() || !self.at.is_empty() && chosen.id.starts_with(self.at);
         let snapshot = Snapshot::parse(chosen);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use skep_cluster_api::{BackupSnapshot, CatalogEntry};
 
 use super::{short_digest, to_timestamp};
-use crate::api::{BackupSnapshot, CatalogEntry};
 
 /// The tag of every snapshot that skep saves.
 pub const SKEP_TAG: &str = "skep";
@@ -87,7 +87,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Whether release 0.2.0 saved this snapshot, so that its owner is unknown.
-    pub(crate) fn is_legacy(&self) -> bool {
+    pub fn is_legacy(&self) -> bool {
         self.sequence == 0
     }
 

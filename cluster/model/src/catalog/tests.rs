@@ -1,9 +1,9 @@
 //! Hosts that back up to, and restore from, one repository in memory.
 
 use proptest::prelude::*;
+use skep_cluster_api::{BackupPolicy, BackupRetention, BackupWriter, CatalogEntry, DataIdentity, RestoreItem};
 
 use super::*;
-use crate::api::{BackupPolicy, BackupRetention, BackupWriter, CatalogEntry, DataIdentity, RestoreItem};
 
 const DAY_NS: i64 = 86_400 * SECOND_NS;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use skep_cluster_api::{ServiceImages, TellImagesRequest};
 
 use super::ExecutorError;
-use crate::api::{ServiceImages, TellImagesRequest};
 
 /// The local images that this node can serve to other nodes.
 #[async_trait]

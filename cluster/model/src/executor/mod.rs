@@ -17,22 +17,20 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+pub use skep_cluster_api::{FoundVolume, KeptVolumes, ReportVolumesRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use crate::api::{FoundVolume, KeptVolumes, ReportVolumesRequest};
-pub use crate::model::ProxyEntries;
-pub use acme::*;
-pub use dns::{DnsClient, DnsTiming};
-pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
-pub(crate) use upgrade::AGENT_PID_KEY;
-pub use upgrade::{Rollback, Upgrader};
-pub use volumes::{VolumeHost, VolumeSource};
-pub use webhook::{WebhookRequest, WebhookResponse, WebhookSender};
-
-use crate::model::{
+pub use crate::ProxyEntries;
+use crate::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, NetworkId, NetworkKey, NetworkReport, NetworkTables,
     NodeDescription, NodeId, PortConfig, Task, TaskCause, TaskId, TunnelEnd,
 };
+pub use acme::*;
+pub use dns::{DnsClient, DnsTiming};
+pub use images::{Effort, ImagePeer, ImagePeers, ImageShelf, ImageSources};
+pub use upgrade::{AGENT_PID_KEY, Rollback, Upgrader};
+pub use volumes::{VolumeHost, VolumeSource};
+pub use webhook::{WebhookRequest, WebhookResponse, WebhookSender};
 
 /// Why an executor operation for a task failed.
 #[derive(Debug, thiserror::Error)]
@@ -66,7 +64,7 @@ pub struct NodeNetwork {
     pub keys: Vec<NetworkKey>,
     /// The HTTP proxy's configuration. `None` while it is unknown: a running proxy stays as it is. Without a `Settings`
     /// entry, the node has no proxy. A backend's port is
-    /// [`NetworkEndpoint::route_port`](crate::model::NetworkEndpoint::route_port). **Never written to disk.**
+    /// [`NetworkEndpoint::route_port`](crate::NetworkEndpoint::route_port). **Never written to disk.**
     pub proxy: Option<ProxyEntries>,
 }
 
@@ -74,7 +72,7 @@ pub struct NodeNetwork {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The kind of problem.
-    pub kind: crate::problems::Kind,
+    pub kind: crate::problem_kind::Kind,
     /// A task's ID for the kinds `Port` and `OutOfMemory`, and the peer's node ID for `Tunnel`. Otherwise the
     /// finding is about the node, and this is empty.
     pub subject: String,
@@ -88,7 +86,7 @@ pub struct Finding {
 
 impl Finding {
     /// A finding about a subject, without a remedy or an age.
-    pub fn new(kind: crate::problems::Kind, subject: &str, cause: String) -> Self {
+    pub fn new(kind: crate::problem_kind::Kind, subject: &str, cause: String) -> Self {
         Self { kind, subject: subject.to_owned(), cause, remedy: String::new(), age: Duration::ZERO }
     }
 }
@@ -151,7 +149,7 @@ pub struct Usage {
 
 impl Usage {
     /// Returns the resource usage since `previous_usage`, with the current memory usage.
-    pub(crate) fn usage_since(&self, previous_usage: &Self) -> Self {
+    pub fn usage_since(&self, previous_usage: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_sub(previous_usage.cpu_ns),
             memory_bytes: self.memory_bytes,
@@ -163,7 +161,7 @@ impl Usage {
     }
 
     /// The sum of two usages.
-    pub(crate) fn saturating_sum(&self, other: &Self) -> Self {
+    pub fn saturating_sum(&self, other: &Self) -> Self {
         Self {
             cpu_ns: self.cpu_ns.saturating_add(other.cpu_ns),
             memory_bytes: self.memory_bytes.saturating_add(other.memory_bytes),
@@ -236,7 +234,7 @@ pub trait Executor: Send + Sync + 'static {
 
     /// Measures the host's disks, tunnels and routes. The agent fills in the rest of the report. This is called every ten seconds, and must
     /// return even if a disk hangs. Once it returns `None`, it is not called again.
-    async fn measure_health(&self) -> Option<crate::api::NodeHealth> {
+    async fn measure_health(&self) -> Option<skep_cluster_api::NodeHealth> {
         None
     }
 
@@ -298,10 +296,10 @@ pub trait Executor: Send + Sync + 'static {
     /// lines of `tasks` instead. An empty batch shows progress, and an error does not end the stream. `None` if it cannot search.
     fn search_logs(
         &self,
-        _search: &crate::api::LogSearch,
+        _search: &skep_cluster_api::LogSearch,
         _tasks: &[Arc<Task>],
         _options: &LogOptions,
-    ) -> Option<BoxStream<'static, Result<Vec<crate::api::LogMessage>, ExecutorError>>> {
+    ) -> Option<BoxStream<'static, Result<Vec<skep_cluster_api::LogMessage>, ExecutorError>>> {
         None
     }
 
@@ -347,7 +345,7 @@ pub trait Controller: Send + Sync {
     async fn adjust(&self, task: &Task) -> Result<(), ExecutorError>;
 
     /// Starts the container; returns when its process is running, healthy or not. Takes the contents of its secrets and
-    /// configs in the order of [`blob_references`](crate::model::blob_references); **they are never written to disk.**
+    /// configs in the order of [`blob_references`](crate::blob_references); **they are never written to disk.**
     /// With a `lease_duration`, it stops by itself as after [`Controller::lease`].
     async fn start(&self, secrets: &[Arc<AssignedBlob>], lease_duration: Option<Duration>)
     -> Result<(), ExecutorError>;

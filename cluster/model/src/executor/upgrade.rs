@@ -5,13 +5,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
+use skep_cluster_api::BinaryStatus;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::ExecutorError;
-use crate::api::BinaryStatus;
 
 /// The metadata of a `GetBinary` response that tells one agent process from the next.
-pub(crate) const AGENT_PID_KEY: &str = "skep-agent-pid";
+pub const AGENT_PID_KEY: &str = "skep-agent-pid";
 /// The metadata of a `GetBinary` response with the rollback state.
 const ROLLBACK_KEY: &str = "skep-rollback-bin";
 
@@ -28,9 +28,9 @@ pub enum Rollback {
 
 impl Rollback {
     /// The gRPC metadata key of a `RestartAgent` request whose value is the time, in milliseconds, within which the new agent must connect.
-    pub(crate) const LIMIT_KEY: &str = "skep-rollback-after";
+    pub const LIMIT_KEY: &str = "skep-rollback-after";
 
-    pub(crate) fn write_to(&self, metadata: &mut MetadataMap) {
+    pub fn write_to(&self, metadata: &mut MetadataMap) {
         let metadata_value = match self {
             Self::Available => "available",
             Self::Armed => "armed",
@@ -39,7 +39,7 @@ impl Rollback {
         metadata.insert_bin(ROLLBACK_KEY, MetadataValue::from_bytes(metadata_value.as_bytes()));
     }
 
-    pub(crate) fn read_from(metadata: &MetadataMap) -> Self {
+    pub fn read_from(metadata: &MetadataMap) -> Self {
         let bytes = metadata.get_bin(ROLLBACK_KEY).and_then(|value| value.to_bytes().ok()).unwrap_or_default();
         match &*String::from_utf8_lossy(&bytes) {
             "armed" => Self::Armed,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use async_trait::async_trait;
+use skep_cluster_api::{FoundVolume, ReportVolumesRequest, VolumeStep, VolumeStepResult};
 
 use super::{Duplex, ExecutorError};
-use crate::api::{FoundVolume, ReportVolumesRequest, VolumeStep, VolumeStepResult};
 
 /// A node's volumes.
 #[async_trait]

@@ -3,10 +3,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
-use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN};
+use skep_cluster_api::{
+    self as api, DataExpectation, NodeCondition, TaskDetails, TaskState, UpdateDetails, UpdateState,
+};
+use skep_common::error::{LEASE_EXPIRED, MACHINE_WENT_DOWN, NODE_RESTART_PENDING, NODE_UNREADY_PREFIX};
 
-use crate::api::{self, DataExpectation, NodeCondition, TaskDetails, TaskState, UpdateDetails, UpdateState};
-use crate::model::{Node, Task, TaskReason};
+use crate::{Node, Task, TaskReason};
 
 /// A volume's name follows this prefix. The label's value is a `DataExpectation` in base64.
 pub(crate) const DATA_LABEL_PREFIX: &str = "skep.data/";
@@ -132,10 +134,10 @@ pub(crate) fn read_update_status(status: &mut api::UpdateStatus) {
 
 /// The condition that a node's status message describes.
 pub(crate) fn node_condition(message: &str) -> NodeCondition {
-    match (message, message.strip_prefix(Node::UNREADY_PREFIX)) {
+    match (message, message.strip_prefix(NODE_UNREADY_PREFIX)) {
         (_, Some(reason)) if reason.starts_with(Node::NETWORK_ERROR_PREFIX) => NodeCondition::NetworkError,
         (_, Some(_)) => NodeCondition::DiskError,
-        (Node::RESTART_PENDING, _) => NodeCondition::RestartPending,
+        (NODE_RESTART_PENDING, _) => NodeCondition::RestartPending,
         (Node::RESTARTING_MESSAGE, _) => NodeCondition::Restarting,
         (Node::LEFT_MESSAGE, _) => NodeCondition::Left,
         _ => NodeCondition::Normal,

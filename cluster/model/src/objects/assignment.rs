@@ -126,7 +126,7 @@ pub struct NetworkTables {
 /// One object assigned to a node. Objects are shared, because the leader sends most of them to many nodes and remembers what it sent to
 /// each.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Assignment {
+pub enum Assignment {
     /// A task to run.
     Task(Arc<Task>),
     /// A network to set up.
@@ -143,7 +143,7 @@ pub(crate) enum Assignment {
 
 /// Identifies an assignment within a node's set. Network state sorts before workloads.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AssignmentKey {
+pub enum AssignmentKey {
     /// A network, by ID.
     Network(NetworkId),
     /// A service, by network ID and service ID.
@@ -160,7 +160,7 @@ pub(crate) enum AssignmentKey {
 
 impl Assignment {
     /// The key that identifies this assignment.
-    pub(crate) fn key(&self) -> AssignmentKey {
+    pub fn key(&self) -> AssignmentKey {
         match self {
             Self::Task(task) => AssignmentKey::Task(task.id.clone()),
             Self::Network(network) => AssignmentKey::Network(network.id.clone()),
@@ -172,7 +172,7 @@ impl Assignment {
     }
 
     /// Whether both assignments are equivalent for the node.
-    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
+    pub fn has_same_content(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Task(this), Self::Task(other)) => {
                 Arc::ptr_eq(this, other) || this.assignment_fields() == other.assignment_fields()
@@ -189,11 +189,11 @@ impl Assignment {
 }
 
 /// A node's assignments.
-pub(crate) type Assignments = BTreeMap<AssignmentKey, Assignment>;
+pub type Assignments = BTreeMap<AssignmentKey, Assignment>;
 
 /// A change to a node's assignment set.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Change {
+pub enum Change {
     /// An assignment was added or changed.
     Put(Assignment),
     /// An assignment was removed.
@@ -202,7 +202,7 @@ pub(crate) enum Change {
 
 impl Change {
     /// Whether the change concerns the node's network state rather than its workloads.
-    pub(crate) fn affects_networks(&self) -> bool {
+    pub fn affects_networks(&self) -> bool {
         match self {
             Self::Put(assignment) => !matches!(assignment, Assignment::Task(_) | Assignment::Blob(_)),
             Self::Remove(key) => !matches!(key, AssignmentKey::Task(_) | AssignmentKey::Blob(..)),
@@ -212,7 +212,7 @@ impl Change {
 
 /// A batch of assignment changes sent to a node.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Batch {
+pub struct Batch {
     /// The batch is the full set; assignments missing from it are removed.
     pub complete: bool,
     /// For an incremental batch, the ID of the assignment set that it applies to.

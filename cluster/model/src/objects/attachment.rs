@@ -30,7 +30,7 @@ pub struct Attachment {
 
 impl Attachment {
     /// Whether an address has been allocated.
-    pub(crate) fn is_allocated(&self) -> bool {
+    pub fn is_allocated(&self) -> bool {
         self.address.contains('/')
     }
 }

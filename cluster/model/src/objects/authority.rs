@@ -4,15 +4,16 @@ use super::{Node, NodeAuthority};
 
 impl Node {
     /// Whether the node has reported the certificate signer and trusted roots in `desired`.
-    pub(crate) fn has_reported_authority(&self, desired: &NodeAuthority) -> bool {
+    pub fn has_reported_authority(&self, desired: &NodeAuthority) -> bool {
         self.authority.as_ref() == Some(desired)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::RootCa;
+
     use super::*;
-    use crate::api::RootCa;
 
     fn root(name: &str) -> RootCa {
         let bytes = |kind: &str| format!("{name} {kind}\n").into_bytes();

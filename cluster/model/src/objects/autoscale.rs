@@ -18,7 +18,7 @@ const NANO_CPUS_DEFAULT: i64 = 1_000_000_000;
 
 /// A task's resource usage, or the average of several, in percent of its allowance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Load {
+pub struct Load {
     /// CPU utilization.
     pub cpu_percent: u32,
     /// Memory utilization.
@@ -32,7 +32,7 @@ fn percent(used_amount: u64, allotted_amount: i64) -> u32 {
 
 impl Load {
     /// Computes a task's load from its usage in nano-CPUs and bytes.
-    pub(crate) fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
+    pub fn from_usage(task: &Task, nano_cpus: u64, memory_bytes: u64) -> Self {
         let resources = &task.spec.resources;
         let limit_or_reservation = |limit: i64, reservation: i64| if limit > 0 { limit } else { reservation };
         let cpu_allowance = limit_or_reservation(resources.limits.nano_cpus, resources.reservations.nano_cpus);
@@ -44,7 +44,7 @@ impl Load {
     }
 
     /// The average load of several tasks; `None` if there are none.
-    pub(crate) fn average(loads: &[Self]) -> Option<Self> {
+    pub fn average(loads: &[Self]) -> Option<Self> {
         let mean_of = |get_metric: fn(&Self) -> u32| {
             let sum: u64 = loads.iter().map(|load| u64::from(get_metric(load))).sum();
             u32::try_from(sum / loads.len().max(1) as u64).unwrap_or(u32::MAX)
@@ -80,7 +80,7 @@ impl Service {
 
     /// The autoscale status after `running_tasks` tasks had this load; `None` if it is unchanged. `replicas` is the count in
     /// the spec, `now_ns` is in nanoseconds since the epoch.
-    pub(crate) fn next_autoscale_status(
+    pub fn next_autoscale_status(
         &self,
         replicas: u64,
         average_load: Load,
@@ -137,7 +137,7 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Mode, ServiceSpec};
+    use crate::objects::{Mode, ServiceSpec};
 
     /// Applies a CPU load for `seconds`, sampled every 15 seconds, and returns the resulting replica count.
     fn under(service: &mut Service, clock: &mut i64, cpu_percent: u32, seconds: i64) -> u64 {

@@ -8,13 +8,13 @@ use skep_common::duration;
 use super::{ClusterId, ClusterSpec, LimitedToken, Meta, NetworkKey, NodeId, PlacementStrategy, RootCa};
 
 /// Default VXLAN UDP port (RFC 7348, section 5).
-pub(crate) const DATA_PATH_PORT_DEFAULT: u32 = 4789;
+pub const DATA_PATH_PORT_DEFAULT: u32 = 4789;
 /// TCP port on which every node serves images and receives managers' address changes. Docker uses it for gossip.
-pub(crate) const NODE_PORT: u16 = 7946;
+pub const NODE_PORT: u16 = 7946;
 /// Default task history limit per slot.
-pub(crate) const HISTORY_DEFAULT: i64 = 5;
+pub const HISTORY_DEFAULT: i64 = 5;
 /// Default node heartbeat period.
-pub(crate) const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
+pub const HEARTBEAT_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Minimum heartbeat period. A node counts as down after three periods, and a short stall must not trigger that.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// Why the period is invalid.
-pub(crate) fn check_heartbeat_period(period_ns: i64) -> Result<(), &'static str> {
+pub fn check_heartbeat_period(period_ns: i64) -> Result<(), &'static str> {
     match duration::positive_duration(period_ns) {
         _ if period_ns < 0 => Err("heartbeat time period cannot be a negative duration"),
         Some(period) if period < HEARTBEAT_MIN => Err("minimum heartbeat time period must be: 500ms"),
@@ -65,22 +65,22 @@ pub struct Cluster {
     /// Keys for encrypted overlays, oldest first.
     pub network_keys: Vec<NetworkKey>,
     /// The repositories that backups go to.
-    pub backup_targets: Vec<crate::api::BackupTarget>,
+    pub backup_targets: Vec<skep_cluster_api::BackupTarget>,
 }
 
 impl Cluster {
     /// Task history limit per slot; negative keeps all.
-    pub(crate) fn history_limit(&self) -> i64 {
+    pub fn history_limit(&self) -> i64 {
         self.spec.task_history_limit.unwrap_or(HISTORY_DEFAULT)
     }
 
     /// The scheduler's strategy for choosing nodes.
-    pub(crate) fn placement_strategy(&self) -> PlacementStrategy {
+    pub fn placement_strategy(&self) -> PlacementStrategy {
         self.spec.placement_strategy()
     }
 
     /// Time between two heartbeats of a node.
-    pub(crate) fn heartbeat_period(&self) -> Duration {
+    pub fn heartbeat_period(&self) -> Duration {
         duration::positive_duration(self.spec.dispatcher_heartbeat_ns).unwrap_or(HEARTBEAT_DEFAULT).max(HEARTBEAT_MIN)
     }
 }

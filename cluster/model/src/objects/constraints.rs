@@ -103,7 +103,7 @@ pub fn parse(constraints: &[String]) -> Result<Vec<Constraint>, ConstraintError>
 }
 
 /// Like [`parse`], for a previously accepted spec: an unparsable constraint matches no node.
-pub(crate) fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
+pub fn parse_stored_constraints(constraints: &[String]) -> Vec<Constraint> {
     let never_matching =
         |text: &String| Constraint { text: text.clone(), key: Key::Id, test: ConstraintPredicate::Never };
     constraints.iter().map(|text| parse_constraint(text).unwrap_or_else(|_| never_matching(text))).collect()
@@ -180,7 +180,7 @@ fn parse_address_or_subnet(text: &str) -> Option<IpNet> {
 }
 
 /// Normalizes the architecture names used by kernels, Go and images.
-pub(crate) fn normalize_architecture(name: &str) -> String {
+pub fn normalize_architecture(name: &str) -> String {
     skep_common::to_go_architecture(&name.to_lowercase()).to_owned()
 }
 
@@ -202,13 +202,13 @@ fn matches_glob(pattern: &str, text: &str) -> bool {
 
 impl Constraint {
     /// The constraint as the user wrote it.
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         &self.text
     }
 
     /// Whether the node satisfies the constraint. Unknown attributes count as empty. Constraints on its tasks are
     /// ignored: see [`Constraint::service_affinity`].
-    pub(crate) fn matches(&self, node: &Node) -> bool {
+    pub fn matches(&self, node: &Node) -> bool {
         match &self.test {
             ConstraintPredicate::Never => false,
             ConstraintPredicate::Number(comparison, number) => {
@@ -257,13 +257,13 @@ impl Constraint {
     }
 
     /// Whether the constraint refers to a node's tasks rather than the node itself.
-    pub(crate) fn is_service_constraint(&self) -> bool {
+    pub fn is_service_constraint(&self) -> bool {
         self.key == Key::Service
     }
 
     /// For a service constraint: whether it matches `service`, and whether it is an affinity (true) or an anti-affinity
     /// (false).
-    pub(crate) fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
+    pub fn service_affinity(&self, service: &Service) -> Option<(bool, bool)> {
         match &self.test {
             ConstraintPredicate::OneOf(must_match, names) if self.key == Key::Service => {
                 Some((names.iter().any(|name| matches_service(service, name)), *must_match))
@@ -274,7 +274,7 @@ impl Constraint {
 }
 
 /// Whether a service matches a name (with `*` wildcards) or an ID.
-pub(crate) fn matches_service(service: &Service, name: &str) -> bool {
+pub fn matches_service(service: &Service, name: &str) -> bool {
     service.id == *name || matches_glob(name, service.name())
 }
 
@@ -290,7 +290,7 @@ pub fn check_spread(descriptors: &[String]) -> Result<(), SpreadError> {
 }
 
 /// The node's value for a spread descriptor such as `node.labels.zone`; `None` if the descriptor is not supported.
-pub(crate) fn node_spread_attribute<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
+pub fn node_spread_attribute<'a>(node: &'a Node, descriptor: &str) -> Option<&'a str> {
     Some(match parse_key(descriptor)? {
         Key::Id => &node.id,
         Key::Hostname => node.hostname(),
@@ -305,7 +305,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::model::{Annotations, NodeDescription, NodeSpec, NodeStatus, Platform};
+    use crate::objects::{Annotations, NodeDescription, NodeSpec, NodeStatus, Platform};
 
     fn node() -> Node {
         let labels = BTreeMap::from([("Zone", "East"), ("ram", "64")].map(|(k, v)| (k.to_owned(), v.to_owned())));

@@ -4,13 +4,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::{ServiceCheck, ServiceOutcome};
 use skep_common::duration::SECOND_NS;
 
 use super::{
     MONITOR_DEFAULT_NS, Mode, NOT_ADJUSTED, Node, RestartCondition, Service, Task, TaskReason, TaskSlot, TaskState,
     is_dirty,
 };
-use crate::api::{ServiceCheck, ServiceOutcome};
 
 /// The default limit on time without progress. A new task also has this long to listen on the port of a route.
 pub const PROGRESS_TIMEOUT_DEFAULT_NS: i64 = 300 * SECOND_NS;
@@ -180,12 +180,12 @@ impl Service {
 
 impl Task {
     /// Whether the task ended on its own, without being stopped.
-    pub(crate) fn has_exited(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         matches!(self.state(), TaskState::Complete | TaskState::Failed | TaskState::Rejected)
     }
 
     /// Why an ended task no longer runs.
-    pub(crate) fn end_reason(&self) -> &str {
+    pub fn end_reason(&self) -> &str {
         match self.status.err.as_str() {
             "" if self.state() == TaskState::Complete => "it exited with 0",
             "" => "it had to leave its node",

@@ -20,7 +20,7 @@ pub enum DataLabel {
 }
 
 impl DataLabel {
-    pub(crate) fn parse(value: &str) -> Option<Self> {
+    pub fn parse(value: &str) -> Option<Self> {
         match value {
             "disposable" => Some(Self::Disposable),
             "shared" => Some(Self::Shared),
@@ -37,7 +37,7 @@ impl DataLabel {
 
 /// A local volume or a host directory that a slot mounts, and that is not disposable.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct DataSource<'a> {
+pub struct DataSource<'a> {
     pub name: String,
     pub target: &'a str,
     pub is_writable: bool,
@@ -53,7 +53,7 @@ impl Service {
     }
 
     /// Whether the service, or the swarm's default, asks for Docker's placement.
-    pub(crate) fn ignores_data(&self) -> bool {
+    pub fn ignores_data(&self) -> bool {
         self.is_affinity_off(&self.spec)
     }
 
@@ -66,12 +66,12 @@ impl Service {
     }
 
     /// The label of a mount, which may be a task's, or else that of the service.
-    pub(crate) fn data_label(&self, mount: Option<&Mount>) -> Option<DataLabel> {
+    pub fn data_label(&self, mount: Option<&Mount>) -> Option<DataLabel> {
         self.label_with(&self.spec, mount)
     }
 
     /// Whether the service's anonymous volumes go with their containers.
-    pub(crate) fn is_disposable(&self) -> bool {
+    pub fn is_disposable(&self) -> bool {
         self.data_label(None) == Some(DataLabel::Disposable)
     }
 
@@ -81,12 +81,12 @@ impl Service {
     }
 
     /// The writable mounts of the service's spec, or of a task's, that are not disposable, on storage of any kind.
-    pub(crate) fn written_mounts<'a>(&'a self, task: &'a TaskSpec) -> impl Iterator<Item = &'a Mount> {
+    pub fn written_mounts<'a>(&'a self, task: &'a TaskSpec) -> impl Iterator<Item = &'a Mount> {
         self.written_mounts_with(&self.spec, task)
     }
 
     /// Whether the service may write data that its next tasks need.
-    pub(crate) fn guards_data(&self) -> bool {
+    pub fn guards_data(&self) -> bool {
         self.written_mounts(&self.spec.task).next().is_some() || !self.image_volumes.is_empty()
     }
 
@@ -96,18 +96,18 @@ impl Service {
     }
 
     /// Whether the service would have volume affinity with `spec`.
-    pub(crate) fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
+    pub fn has_volume_affinity_with(&self, spec: &ServiceSpec) -> bool {
         matches!(spec.mode, Mode::Replicated(_))
             && (self.written_mounts_with(spec, &spec.task).next().is_some() || !self.image_volumes.is_empty())
     }
 
     /// The node to which a slot is pinned.
-    pub(crate) fn node_holding_slot_volumes(&self, slot: u64) -> Option<&str> {
+    pub fn node_holding_slot_volumes(&self, slot: u64) -> Option<&str> {
         self.volume_nodes.get(&slot).map(String::as_str).filter(|_| self.has_volume_affinity())
     }
 
     /// The sources of a slot on `node` if the service has this spec.
-    pub(crate) fn data_sources_with<'a>(
+    pub fn data_sources_with<'a>(
         &'a self,
         spec: &'a ServiceSpec,
         slot: u64,
@@ -128,12 +128,12 @@ impl Service {
             .collect()
     }
 
-    pub(crate) fn data_sources(&self, slot: u64, node: Option<&Node>) -> Vec<DataSource<'_>> {
+    pub fn data_sources(&self, slot: u64, node: Option<&Node>) -> Vec<DataSource<'_>> {
         self.data_sources_with(&self.spec, slot, node)
     }
 
     /// Whether one of the service's tasks may write to its node's disk. Until the node has said what the mounts are, any of them may.
-    pub(crate) fn writes_local_data(&self, task: &Task) -> bool {
+    pub fn writes_local_data(&self, task: &Task) -> bool {
         let is_local = |mount: &Mount| match task.mounted_data() {
             Some(data) => data.local.contains(&mount.target),
             None => source_name(mount).is_some(),
@@ -142,7 +142,7 @@ impl Service {
     }
 
     /// Whether a task's successor must not start beside it, even with `start-first`, because the image declares a mount as a `VOLUME`.
-    pub(crate) fn needs_sole_access(&self, task: &Task) -> bool {
+    pub fn needs_sole_access(&self, task: &Task) -> bool {
         let is_declared = |mount: &Mount| match task.mounted_data() {
             Some(data) => data.declared.contains(&mount.target),
             None => task.spec.data_mounts().any(|it| it == mount),
@@ -153,7 +153,7 @@ impl Service {
     }
 
     /// The mounts on shared storage that a task must have to itself, if it is the service's only replica.
-    pub(crate) fn lone_mounts<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Mount> {
+    pub fn lone_mounts<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Mount> {
         let starts_first = self.spec.update.is_some_and(|config| config.order == UpdateOrder::StartFirst);
         let data = task.mounted_data().filter(|_| self.most_replicas() == 1 && !self.spec.no_single);
         self.written_mounts(&task.spec).filter(move |mount| {
@@ -164,12 +164,12 @@ impl Service {
     }
 
     /// The number of replicas that the service has or may scale to; 0 unless it is replicated.
-    pub(crate) fn most_replicas(&self) -> u64 {
+    pub fn most_replicas(&self) -> u64 {
         self.spec.autoscale.as_ref().map_or(self.replica_count(), |limits| limits.max_replicas)
     }
 
     /// The mount of the service's spec that writes to the same files as another service's mount, unless it is meant to.
-    pub(crate) fn find_rival_mount(&self, other: &Mount) -> Option<&Mount> {
+    pub fn find_rival_mount(&self, other: &Mount) -> Option<&Mount> {
         let device = |mount: &Mount| {
             ["device", "o"].map(|name| mount.volume_driver_options.get(name).cloned().unwrap_or_default())
         };

@@ -1,7 +1,8 @@
 //! Container log lines, log options, and the log broker's requests and responses.
 
+use skep_cluster_api::{LogOrigin, LogSearch};
+
 use super::{NodeId, ServiceId, TaskId, TunnelEnd};
-use crate::api::{LogOrigin, LogSearch};
 
 /// The stream to which a container wrote a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,7 @@ pub struct LogLine {
 
 /// A log line and its source task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TaskLine {
+pub struct TaskLine {
     /// The task's service.
     pub service_id: ServiceId,
     /// The task whose container wrote the line.
@@ -55,7 +56,7 @@ pub struct LogOptions {
 
 /// A request from the log broker to a node.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum BrokerRequest {
+pub enum BrokerRequest {
     /// Send the logs of some of the node's tasks.
     Read {
         /// The request ID, echoed in the node's responses.
@@ -86,7 +87,7 @@ pub(crate) enum BrokerRequest {
 
 /// A node's response to a log request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LogBatch {
+pub struct LogBatch {
     /// The request ID.
     pub id: String,
     /// The log lines of this batch.

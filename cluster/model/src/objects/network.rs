@@ -52,7 +52,7 @@ pub struct Network {
 }
 
 /// The driver option that encrypts an overlay's traffic between nodes.
-pub(crate) const ENCRYPTED: &str = "encrypted";
+pub const ENCRYPTED: &str = "encrypted";
 
 /// Whether this is an IPv4 address outside the ranges of private networks and VPNs.
 pub fn has_public_address(address: &str) -> bool {
@@ -83,7 +83,7 @@ pub const VXLAN_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 ///
 /// # Errors
 /// The value is not a valid VXLAN ID.
-pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
+pub fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -> Result<Option<u32>, String> {
     let Some(text) = driver_options.get(VXLAN_OPTION) else { return Ok(None) };
     let requested_vni = text.parse().ok().filter(|vni| (1..1 << 24).contains(vni));
     requested_vni.map(Some).ok_or_else(|| {
@@ -93,17 +93,17 @@ pub(crate) fn parse_vxlan_id_option(driver_options: &BTreeMap<String, String>) -
 
 impl Network {
     /// Whether the network's traffic between nodes is encrypted.
-    pub(crate) fn is_encrypted(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         is_encrypted(&self.spec.driver_options) == Ok(true)
     }
 
     /// The network's name, or its ID if it has none.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         if self.spec.annotations.name.is_empty() { &self.id } else { &self.spec.annotations.name }
     }
 
     /// Whether this is an overlay, whose addresses the swarm allocates.
-    pub(crate) fn is_overlay(&self) -> bool {
+    pub fn is_overlay(&self) -> bool {
         self.spec.driver.is_empty() || self.spec.driver == "overlay"
     }
 }

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use skep_common::error::NODE_UNREADY_PREFIX;
+
 use super::{
     Annotations, ManagerStatus, Meta, NetworkId, NetworkReport, NodeAuthority, NodeAvailability, NodeCondition,
     NodeDescription, NodeId, NodeRole, NodeState, Platform, PortProtocol, Resources,
@@ -17,7 +19,7 @@ pub struct NodeSpec {
     /// The node's availability for scheduling.
     pub availability: NodeAvailability,
     /// What a drain does with a task that cannot run elsewhere.
-    pub drain_mode: crate::api::DrainMode,
+    pub drain_mode: skep_cluster_api::DrainMode,
 }
 
 /// A node's liveness, as seen by the leader.
@@ -32,7 +34,7 @@ pub struct NodeStatus {
     /// When this state began, nanoseconds since the epoch (leader's clock).
     pub since_ns: i64,
     /// What `message` describes.
-    pub(crate) condition: NodeCondition,
+    pub condition: NodeCondition,
 }
 
 /// The address of a node's load balancer on a network.
@@ -73,47 +75,41 @@ pub struct Node {
 
 impl Node {
     /// The status message of a node that has left the swarm.
-    pub(crate) const LEFT_MESSAGE: &str = "the node left the swarm";
+    pub const LEFT_MESSAGE: &str = "the node left the swarm";
     /// The status message of a manager whose agent has announced a restart.
-    pub(crate) const RESTARTING_MESSAGE: &str = "its agent stops to start again";
-    /// Prefix of the status message of a node that can start no task. It is stored, and other releases match on it.
-    pub const UNREADY_PREFIX: &str = "takes no new tasks: ";
-    /// The text after `UNREADY_PREFIX` if the cause is the node's networks rather than its disk.
-    pub(crate) const NETWORK_ERROR_PREFIX: &str = "cannot change its networks: ";
+    pub const RESTARTING_MESSAGE: &str = "its agent stops to start again";
+    /// The text after `NODE_UNREADY_PREFIX` if the cause is the node's networks rather than its disk.
+    pub const NETWORK_ERROR_PREFIX: &str = "cannot change its networks: ";
 
-    /// The status message of a node whose binary was replaced while its agent runs.
-    pub const RESTART_PENDING: &str = "restart pending: a new skep binary is installed; run \"systemctl restart \
-                                       skep-agent\" there, on one manager at a time";
-
-    pub(crate) fn condition(&self) -> NodeCondition {
+    pub fn condition(&self) -> NodeCondition {
         self.status.condition
     }
 
-    pub(crate) fn set_condition(&mut self, condition: NodeCondition, message: &str) {
+    pub fn set_condition(&mut self, condition: NodeCondition, message: &str) {
         self.status.condition = condition;
         message.clone_into(&mut self.status.message);
     }
 
     /// The status message of a live node that reports why it is unready. Sanitized and truncated, since every manager
     /// stores it and terminals print it.
-    pub(crate) fn disk_error_message(disk_error: &str) -> String {
+    pub fn disk_error_message(disk_error: &str) -> String {
         let sanitized_error: String =
             disk_error.chars().filter(|character| !character.is_control()).take(400).collect();
-        if sanitized_error.is_empty() { sanitized_error } else { format!("{}{sanitized_error}", Self::UNREADY_PREFIX) }
+        if sanitized_error.is_empty() { sanitized_error } else { format!("{}{sanitized_error}", NODE_UNREADY_PREFIX) }
     }
 
     /// Whether the node cannot write to its disk or cannot change its networks. Running tasks may continue, but none can start.
-    pub(crate) fn is_unready(&self) -> bool {
+    pub fn is_unready(&self) -> bool {
         matches!(self.condition(), NodeCondition::DiskError | NodeCondition::NetworkError)
     }
 
     /// Why the node can start no task although its agent is connected.
     pub fn unready_reason(&self) -> Option<&str> {
-        self.is_unready().then(|| self.status.message.trim_start_matches(Self::UNREADY_PREFIX))
+        self.is_unready().then(|| self.status.message.trim_start_matches(NODE_UNREADY_PREFIX))
     }
 
     /// Whether the node is unready because it cannot change its networks.
-    pub(crate) fn has_network_error(&self) -> bool {
+    pub fn has_network_error(&self) -> bool {
         self.condition() == NodeCondition::NetworkError
     }
 
@@ -123,11 +119,11 @@ impl Node {
     }
 
     /// Whether the node has ever registered. An interrupted `join` may leave a node that has a certificate but no host.
-    pub(crate) fn has_registered(&self) -> bool {
+    pub fn has_registered(&self) -> bool {
         self.description.is_some() || self.status.since_ns != 0
     }
 
-    pub(crate) fn is_drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.spec.availability == NodeAvailability::Drain
     }
 
@@ -149,27 +145,27 @@ impl Node {
     }
 
     /// Whether the node has announced that it is leaving the swarm. Such a node never returns with the same ID.
-    pub(crate) fn has_left(&self) -> bool {
+    pub fn has_left(&self) -> bool {
         self.is_down() && self.condition() == NodeCondition::Left
     }
 
     /// The host's resources; `None` until the node first registers.
-    pub(crate) fn resources(&self) -> Option<&Resources> {
+    pub fn resources(&self) -> Option<&Resources> {
         self.description.as_ref()?.resources.as_ref()
     }
 
     /// The host's platform; `None` until the node first registers.
-    pub(crate) fn platform(&self) -> Option<&Platform> {
+    pub fn platform(&self) -> Option<&Platform> {
         self.description.as_ref()?.platform.as_ref()
     }
 
     /// Whether the node's host has a device of this name.
-    pub(crate) fn has_device(&self, name: &str) -> bool {
+    pub fn has_device(&self, name: &str) -> bool {
         self.description.as_ref().is_some_and(|description| description.devices.iter().any(|device| device == name))
     }
 
     /// Whether `report` equals the stored network report.
-    pub(crate) fn has_same_network_report(&self, report: &NetworkReport) -> bool {
+    pub fn has_same_network_report(&self, report: &NetworkReport) -> bool {
         self.network_report
             .as_ref()
             .map_or(*report == NetworkReport::default(), |stored_report| stored_report == report)
@@ -177,18 +173,18 @@ impl Node {
 
     /// Whether a host process listens on this port for external clients. The node excludes such ports from the routing
     /// mesh.
-    pub(crate) fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
+    pub fn has_host_listener_on_port(&self, protocol: PortProtocol, port: u32) -> bool {
         let mut listened = self.network_report.iter().flat_map(|report| &report.listened);
         listened.any(|listened| (listened.protocol(), listened.port) == (protocol, port))
     }
 
     /// Whether the node has failed to set up an assigned network.
-    pub(crate) fn has_network_failure(&self, network: &str) -> bool {
+    pub fn has_network_failure(&self, network: &str) -> bool {
         self.network_report.as_ref().is_some_and(|report| report.failures.contains_key(network))
     }
 
     /// The value of a user-defined node label.
-    pub(crate) fn label(&self, name: &str) -> Option<&str> {
+    pub fn label(&self, name: &str) -> Option<&str> {
         self.spec.annotations.labels.get(name).map(String::as_str)
     }
 
@@ -199,7 +195,7 @@ impl Node {
 
     /// The address to display for a node that connects from `source_ip`. For a manager that connects to itself over
     /// loopback, its advertised address.
-    pub(crate) fn display_address(&self, source_ip: IpAddr) -> IpAddr {
+    pub fn display_address(&self, source_ip: IpAddr) -> IpAddr {
         let advertised_addr = self.manager_status.as_ref().and_then(|status| status.addr.parse::<SocketAddr>().ok());
         advertised_addr
             .map(|addr| addr.ip())
@@ -216,7 +212,7 @@ impl Node {
 }
 
 /// Whether other nodes could send VXLAN traffic to this address.
-pub(crate) fn is_usable_data_path_address(addr: &str) -> bool {
+pub fn is_usable_data_path_address(addr: &str) -> bool {
     let is_unusable = |addr: Ipv4Addr| addr.is_unspecified() || addr.is_multicast() || addr.is_broadcast();
     addr.parse().is_ok_and(|addr| !is_unusable(addr))
 }

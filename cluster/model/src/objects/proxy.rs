@@ -11,13 +11,13 @@ pub type ProxyEntries = imbl::OrdMap<String, Arc<Entry>>;
 
 impl PortConfig {
     /// Whether the proxy is on, and listens at this published port.
-    pub(crate) fn is_used_by(&self, proxy: &ProxySpec) -> bool {
+    pub fn is_used_by(&self, proxy: &ProxySpec) -> bool {
         proxy.enabled && self.protocol == PortProtocol::Tcp && proxy.ports().contains(&self.published_port)
     }
 }
 
 /// A predicate for the nodes that meet the proxy's constraints. Invalid constraints admit none.
-pub(crate) fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + use<> {
+pub fn proxy_node_filter(proxy: &ProxySpec) -> impl Fn(&Node) -> bool + use<> {
     let rules = constraints::parse(&proxy.constraints).ok();
     move |node| rules.as_ref().is_some_and(|rules| rules.iter().all(|rule| rule.matches(node)))
 }
@@ -48,13 +48,13 @@ impl Node {}
 
 impl ServiceSpec {
     /// Whether a service label starts with `traefik.`, in any case.
-    pub(crate) fn has_traefik_labels(&self) -> bool {
+    pub fn has_traefik_labels(&self) -> bool {
         let mut prefixes = self.annotations.labels.keys().filter_map(|key| key.split_once('.'));
         prefixes.any(|(prefix, _)| prefix.eq_ignore_ascii_case("traefik"))
     }
 
     /// Why proxies cannot send requests to this service's tasks, and the remedy; `None` if they can.
-    pub(crate) fn unroutable_reason(&self) -> Option<&'static str> {
+    pub fn unroutable_reason(&self) -> Option<&'static str> {
         if self.mode.is_job() {
             return Some("a job cannot be the target of a route: use a replicated or global service");
         }
@@ -65,7 +65,7 @@ impl ServiceSpec {
 
 impl Service {
     /// The container ports that proxies connect to; empty until allocated.
-    pub(crate) fn route_ports(&self) -> &[RoutePort] {
+    pub fn route_ports(&self) -> &[RoutePort] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.route_ports)
     }
 }

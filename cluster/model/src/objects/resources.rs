@@ -7,7 +7,7 @@ use super::{ResourceUnits, Resources, Task};
 
 /// A kind of host resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ResourceKind {
+pub enum ResourceKind {
     /// CPU, in nano-CPUs.
     Cpus,
     /// Memory, in bytes.
@@ -18,7 +18,7 @@ pub(crate) enum ResourceKind {
 
 /// A node's free resources; negative if overcommitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct FreeResources {
+pub struct FreeResources {
     nano_cpus: i64,
     memory_bytes: i64,
     counted: BTreeMap<String, i64>,
@@ -35,7 +35,7 @@ fn requested_amounts(reservation: &Resources) -> impl Iterator<Item = (ResourceK
 
 impl FreeResources {
     /// Starts with all of a node's resources free.
-    pub(crate) fn from_total(total_resources: &Resources) -> Self {
+    pub fn from_total(total_resources: &Resources) -> Self {
         let unit_names = |units: &ResourceUnits| units.names.iter().cloned().collect();
         Self {
             nano_cpus: total_resources.nano_cpus,
@@ -46,7 +46,7 @@ impl FreeResources {
     }
 
     /// The free amount of a resource.
-    pub(crate) fn free_amount(&self, kind: &ResourceKind) -> i64 {
+    pub fn free_amount(&self, kind: &ResourceKind) -> i64 {
         match kind {
             ResourceKind::Cpus => self.nano_cpus,
             ResourceKind::Memory => self.memory_bytes,
@@ -59,7 +59,7 @@ impl FreeResources {
     }
 
     /// The resource kinds that are insufficient for a reservation, each with the requested amount.
-    pub(crate) fn find_resource_shortages<'a>(
+    pub fn find_resource_shortages<'a>(
         &'a self,
         reservation: &'a Resources,
     ) -> impl Iterator<Item = (ResourceKind, i64)> + 'a {
@@ -68,7 +68,7 @@ impl FreeResources {
 
     /// The node's utilization in thousandths after removing `removed_count` reservations of size `reservation`. It is computed for the most
     /// used of the resource kinds that the reservation requests.
-    pub(crate) fn utilization_permille(&self, total: &Self, reservation: &Resources, removed_count: usize) -> i64 {
+    pub fn utilization_permille(&self, total: &Self, reservation: &Resources, removed_count: usize) -> i64 {
         let removed_count = i64::try_from(removed_count).unwrap_or(i64::MAX);
         let used_permille = |(resource_kind, amount): (ResourceKind, i64)| {
             let total = total.free_amount(&resource_kind).max(1);
@@ -81,7 +81,7 @@ impl FreeResources {
     }
 
     /// Whether the node still has the resources that the task reserves, including the specific units assigned to it.
-    pub(crate) fn has_capacity_for(&self, task: &Task) -> bool {
+    pub fn has_capacity_for(&self, task: &Task) -> bool {
         let reservation = &task.spec.resources.reservations;
         let cpu_and_memory_fit =
             reservation.nano_cpus <= self.nano_cpus && reservation.memory_bytes <= self.memory_bytes;
@@ -99,7 +99,7 @@ impl FreeResources {
     }
 
     /// Deducts the reservation of a task that is or will be on the node.
-    pub(crate) fn reserve_for_task(&mut self, task: &Task) {
+    pub fn reserve_for_task(&mut self, task: &Task) {
         let reservation = &task.spec.resources.reservations;
         self.nano_cpus -= reservation.nano_cpus;
         self.memory_bytes -= reservation.memory_bytes;
@@ -115,7 +115,7 @@ impl FreeResources {
     }
 
     /// Reverses [`Self::reserve_for_task`].
-    pub(crate) fn release_from_task(&mut self, task: &Task) {
+    pub fn release_from_task(&mut self, task: &Task) {
         let reservation = &task.spec.resources.reservations;
         self.nano_cpus += reservation.nano_cpus;
         self.memory_bytes += reservation.memory_bytes;
@@ -130,7 +130,7 @@ impl FreeResources {
 
     /// The generic resources that a task with this reservation gets: the first names that are free, or a count. `None`
     /// when it reserves none.
-    pub(crate) fn select_generic_resources(&self, reservation: &Resources) -> Option<Resources> {
+    pub fn select_generic_resources(&self, reservation: &Resources) -> Option<Resources> {
         let mut selected_resources = Resources::default();
         for (kind, count) in reservation.generic.iter().filter(|(_, count)| **count > 0) {
             match self.named_units.get(kind) {
@@ -149,7 +149,7 @@ impl FreeResources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{ResourceRequirements, TaskSpec};
+    use crate::objects::{ResourceRequirements, TaskSpec};
 
     fn node() -> FreeResources {
         let gpus = ResourceUnits { names: vec!["b".into(), "a".into(), "c".into()] };

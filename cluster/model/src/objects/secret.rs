@@ -11,7 +11,7 @@ const HIDDEN: [&str; 2] = ["/proc", "/sys"];
 
 /// A secret or a config.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Blob {
+pub struct Blob {
     /// The secret or config ID.
     pub id: BlobId,
     /// Common object metadata.
@@ -32,27 +32,27 @@ pub(crate) struct Blob {
 }
 
 /// The `on_change` value that replaces tasks regardless of their services' settings.
-pub(crate) const RESTART: &str = "restart";
+pub const RESTART: &str = "restart";
 
 /// Whether this `on_change` value updates a running task in place.
-pub(crate) fn is_in_place_on_change(on_change: &str) -> bool {
+pub fn is_in_place_on_change(on_change: &str) -> bool {
     on_change == "none" || on_change.strip_prefix("signal=").is_some_and(|name| signal::parse(name).is_ok())
 }
 
 impl Blob {
     /// The name of the secret or config.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.annotations.name
     }
 
     /// The version with this number, if it is still stored.
-    pub(crate) fn version(&self, number: u64) -> Option<&BlobVersion> {
+    pub fn version(&self, number: u64) -> Option<&BlobVersion> {
         self.versions.iter().find(|version| version.number == number)
     }
 
     /// Checks that a version of this secret or config can be the value of an environment variable. Nodes check a template once it is
     /// expanded.
-    pub(crate) fn check_env_value(&self, number: u64) -> Result<(), String> {
+    pub fn check_env_value(&self, number: u64) -> Result<(), String> {
         let version = self.version(number).filter(|_| self.template_driver.is_empty());
         if version.is_none_or(|version| BlobReference::is_valid_env_value(&version.data)) {
             return Ok(());
@@ -67,7 +67,7 @@ impl Blob {
 
     /// Builds the message that delivers one version of this secret or config to a node. A `version` of 0 selects the current version.
     /// Returns `None` if the version is no longer stored.
-    pub(crate) fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
+    pub fn to_node_assignment(&self, version: u64) -> Option<AssignedBlob> {
         let stored_version = self.version(if version == 0 { self.version } else { version })?;
         let is_current = stored_version.number == self.version;
         Some(AssignedBlob {

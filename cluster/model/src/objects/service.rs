@@ -26,7 +26,7 @@ pub enum Mode {
 
 impl Mode {
     /// Whether every node gets a task.
-    pub(crate) fn is_global(&self) -> bool {
+    pub fn is_global(&self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)
     }
 
@@ -63,7 +63,7 @@ pub struct PortConfig {
 
 impl PortConfig {
     /// Whether both have the same published port, regardless of address and publish mode.
-    pub(crate) fn is_same_port(&self, other: &Self) -> bool {
+    pub fn is_same_port(&self, other: &Self) -> bool {
         (self.published_port, self.protocol) == (other.published_port, other.protocol)
     }
 
@@ -88,7 +88,7 @@ pub struct EndpointSpec {
 
 impl EndpointSpec {
     /// The fixed host ports that each task binds: (protocol, port).
-    pub(crate) fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
+    pub fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
         host_ports(&self.ports)
     }
 }
@@ -123,12 +123,12 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Whether a task with this endpoint joins the ingress network.
-    pub(crate) fn needs_ingress_network(&self) -> bool {
+    pub fn needs_ingress_network(&self) -> bool {
         !self.route_ports.is_empty() || self.ports.iter().any(PortConfig::is_ingress)
     }
 
     /// The virtual address on a network, with prefix length.
-    pub(crate) fn virtual_ip_on(&self, network_id: &str) -> Option<&str> {
+    pub fn virtual_ip_on(&self, network_id: &str) -> Option<&str> {
         self.virtual_ips.iter().find(|vip| vip.network_id == *network_id).map(|vip| vip.address.as_str())
     }
 }
@@ -182,14 +182,14 @@ pub struct ServiceSpec {
     /// Whether draining a node moves the volumes of this service's slots to another node.
     pub move_volumes_on_drain: bool,
     /// Scheduled backups of the service's volumes.
-    pub backups: Vec<crate::api::BackupPolicy>,
+    pub backups: Vec<skep_cluster_api::BackupPolicy>,
     /// HTTP routes, each in the syntax of `--route`.
     pub routes: Vec<String>,
 }
 
 impl ServiceSpec {
     /// Whether two specs are equal apart from how they were written.
-    pub(crate) fn has_same_settings(&self, other: &Self) -> bool {
+    pub fn has_same_settings(&self, other: &Self) -> bool {
         *self == Self { request_form: self.request_form.clone(), ..other.clone() }
     }
 }
@@ -210,7 +210,7 @@ pub struct UpdateStatus {
     /// The update no longer waits for canary promotion.
     pub promoted: bool,
     /// What `message` describes.
-    pub(crate) details: super::UpdateDetails,
+    pub details: super::UpdateDetails,
 }
 
 /// A service.
@@ -256,12 +256,12 @@ pub struct Service {
 
 impl Service {
     /// The service name.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.spec.annotations.name
     }
 
     /// Whether the service's tasks join the network.
-    pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
+    pub fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.spec.task.networks.iter().any(|network| network.target == *network_id)
     }
 
@@ -280,25 +280,25 @@ impl Service {
     }
 
     /// Whether the service's tasks attach to the network, or may again before its update completes.
-    pub(crate) fn needs_network(&self, network_id: &str) -> bool {
+    pub fn needs_network(&self, network_id: &str) -> bool {
         self.specs_in_use().flat_map(|spec| &spec.task.networks).any(|network| network.target == *network_id)
     }
 
     /// Whether the service's tasks need the ingress network, or may again before its update completes.
-    pub(crate) fn needs_ingress_network(&self) -> bool {
+    pub fn needs_ingress_network(&self) -> bool {
         !self.route_ports().is_empty()
             || self.specs_in_use().flat_map(|spec| &spec.endpoint.ports).any(PortConfig::is_ingress)
     }
 
     /// Whether the service's tasks need the secret or config, or will if its update is rolled back.
-    pub(crate) fn uses_secret_or_config(&self, id: &str) -> bool {
+    pub fn uses_secret_or_config(&self, id: &str) -> bool {
         let rollback_spec = self.previous_spec.iter().filter(|_| self.phase() != Phase::Idle);
         let mut containers = rollback_spec.chain([&self.spec]).map(|spec| &spec.task.container);
         containers.any(|container| blob_references(container).any(|(_, reference)| reference.blob_id == id))
     }
 
     /// Whether the service's tasks pull with these registry credentials, or will if its update is rolled back.
-    pub(crate) fn uses_registry_login(&self, id: &str) -> bool {
+    pub fn uses_registry_login(&self, id: &str) -> bool {
         self.previous_spec.iter().chain([&self.spec]).any(|spec| spec.task.container.registry_login == id)
     }
 
@@ -309,7 +309,7 @@ impl Service {
     }
 
     /// Starts a new iteration of a job, with its own tasks. `now_ns` is in nanoseconds since the epoch.
-    pub(crate) fn start_job(&mut self, now_ns: i64) {
+    pub fn start_job(&mut self, now_ns: i64) {
         let iteration = self.job_iteration().map_or(0, |last_iteration| last_iteration + 1);
         let status = self.job_status.get_or_insert_default();
         (status.iteration, status.last_execution_ns) = (iteration, now_ns);
@@ -319,28 +319,28 @@ impl Service {
     }
 
     /// Whether a job's earlier iterations keep running alongside the current one.
-    pub(crate) fn allows_overlapping_runs(&self) -> bool {
+    pub fn allows_overlapping_runs(&self) -> bool {
         self.spec.schedule.as_ref().is_some_and(|schedule| schedule.overlap == Overlap::Allow)
     }
 
     /// The routing mesh ports that the spec requests.
-    pub(crate) fn ingress_ports(&self) -> impl Iterator<Item = &PortConfig> {
+    pub fn ingress_ports(&self) -> impl Iterator<Item = &PortConfig> {
         self.spec.endpoint.ports.iter().filter(|port| port.is_ingress())
     }
 
     /// The allocated ports; empty until allocated.
-    pub(crate) fn allocated_ports(&self) -> &[PortConfig] {
+    pub fn allocated_ports(&self) -> &[PortConfig] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.ports)
     }
 
     /// The requested and the allocated ports.
-    pub(crate) fn ports(&self) -> impl Iterator<Item = &PortConfig> {
+    pub fn ports(&self) -> impl Iterator<Item = &PortConfig> {
         self.spec.endpoint.ports.iter().chain(self.allocated_ports())
     }
 
     /// This service's port that conflicts with another service's `port`. Two host-mode ports do not conflict: the
     /// scheduler keeps them on different nodes.
-    pub(crate) fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
+    pub fn conflicting_port(&self, port: &PortConfig) -> Option<&PortConfig> {
         let is_conflicting = |existing_port: &&PortConfig| {
             existing_port.is_same_port(port) && (existing_port.is_ingress() || port.is_ingress())
         };
@@ -348,18 +348,31 @@ impl Service {
     }
 
     /// The allocated virtual IPs; empty until allocated.
-    pub(crate) fn virtual_ips(&self) -> &[VirtualIp] {
+    pub fn virtual_ips(&self) -> &[VirtualIp] {
         self.endpoint.as_ref().map_or(&[], |endpoint| &endpoint.virtual_ips)
     }
 
     /// The state of the service's last update.
-    pub(crate) fn update_state(&self) -> UpdateState {
+    pub fn update_state(&self) -> UpdateState {
         self.update_status.as_ref().map_or(UpdateState::Unknown, |status| status.state)
     }
 
     /// The first spec version whose tasks belong to the update. Timestamps are not used because leaders' clocks differ.
-    pub(crate) fn update_start_spec_version(&self) -> u64 {
+    pub fn update_start_spec_version(&self) -> u64 {
         let start_version = self.update_status.as_ref().map_or(0, |status| status.since_version);
         if start_version == 0 { self.spec_version } else { start_version }
+    }
+}
+
+impl Service {
+    /// Whether the service is a job without a schedule.
+    pub fn is_one_time_job(&self) -> bool {
+        self.spec.mode.is_job() && self.spec.schedule.is_none()
+    }
+
+    /// Whether the service's spec is the result of a rollback, according to its update status.
+    pub fn has_rollback_status(&self) -> bool {
+        use UpdateState::{RollbackCompleted, RollbackPaused, RollbackStarted};
+        matches!(self.update_state(), RollbackStarted | RollbackPaused | RollbackCompleted)
     }
 }

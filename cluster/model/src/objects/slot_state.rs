@@ -6,10 +6,10 @@ use skep_common::duration::SECOND_NS;
 use super::{RestartCondition, Task, TaskState};
 
 /// A slot is in a crash loop after this many failures, in a row or within [`CRASH_LOOP_WINDOW_NS`].
-pub(crate) const CRASH_LOOP_FAILURES: u64 = 3;
-pub(crate) const CRASH_LOOP_WINDOW_NS: i64 = 3600 * SECOND_NS;
+pub const CRASH_LOOP_FAILURES: u64 = 3;
+pub const CRASH_LOOP_WINDOW_NS: i64 = 3600 * SECOND_NS;
 /// A task that ends sooner than this is assumed to have done no work.
-pub(crate) const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
+pub const SHORT_RUN_NS: i64 = 10 * SECOND_NS;
 /// A service that exits with 0 and has a longer restart delay than this is treated as a periodic job, not as failing.
 const TIMER_DELAY_NS: i64 = 30 * SECOND_NS;
 
@@ -36,7 +36,7 @@ impl SlotState {
     }
 
     /// As [`Self::of`], with the number of failures at which an operator wants a crash loop reported.
-    pub(crate) fn with_threshold(task: &Task, slot_tasks: &[&Task], now_ns: i64, threshold: u64) -> Self {
+    pub fn with_threshold(task: &Task, slot_tasks: &[&Task], now_ns: i64, threshold: u64) -> Self {
         // A start-first update tries again beside the old task, whatever the restart policy says.
         let is_beside_old_task = slot_tasks.iter().any(|other| other.is_desired_to_run() && !other.has_spec_of(task));
         if task.has_completed() || !task.is_desired_to_run() && !is_beside_old_task {
@@ -80,7 +80,7 @@ impl SlotState {
 
 impl Task {
     /// Whether the task ended by its own fault. That includes a server that exits with 0 as soon as it starts.
-    pub(crate) fn has_failed(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         if self.state() != TaskState::Complete {
             return self.has_exited() && !self.was_ended_by_platform();
         }
@@ -92,13 +92,13 @@ impl Task {
     }
 
     /// For how long an ended task was running.
-    pub(crate) fn run_time_ns(&self) -> i64 {
+    pub fn run_time_ns(&self) -> i64 {
         if self.status.running_at_ns == 0 { 0 } else { self.applied_at_ns().saturating_sub(self.status.running_at_ns) }
     }
 
     /// Those of `slot_tasks` that have this task's spec and job run, oldest first. A spec that returns after another one begins anew,
     /// because what made it fail may have been repaired meanwhile.
-    pub(crate) fn attempts<'a>(&self, slot_tasks: &[&'a Self]) -> impl Iterator<Item = &'a Self> {
+    pub fn attempts<'a>(&self, slot_tasks: &[&'a Self]) -> impl Iterator<Item = &'a Self> {
         let is_same_work = |other: &&Self| other.job_iteration == self.job_iteration && other.has_spec_of(self);
         let earlier = slot_tasks.iter().filter(|other| other.creation_order_key() < self.creation_order_key());
         let last_other_spec = earlier.filter(|other| !other.has_spec_of(self)).map(|it| it.creation_order_key()).max();
@@ -111,7 +111,7 @@ impl Task {
         std::ptr::eq(self, other) || self.spec == other.spec
     }
 
-    pub(crate) fn failed_attempts<'a>(&self, slot_tasks: &[&'a Self]) -> Vec<&'a Self> {
+    pub fn failed_attempts<'a>(&self, slot_tasks: &[&'a Self]) -> Vec<&'a Self> {
         self.attempts(slot_tasks).filter(|other| other.has_failed()).collect()
     }
 

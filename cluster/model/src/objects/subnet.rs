@@ -12,7 +12,7 @@ const PREFIX_MAX: u8 = 29;
 
 /// Why a subnet cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SubnetError {
+pub enum SubnetError {
     /// Not an IPv4 network.
     #[error("invalid subnet {0:?}: give an IPv4 network as ADDRESS/LENGTH")]
     Malformed(String),
@@ -61,17 +61,17 @@ pub(crate) enum SubnetError {
 }
 
 /// Whether two networks have an address in common.
-pub(crate) fn subnets_overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
+pub fn subnets_overlap(a: &Ipv4Net, b: &Ipv4Net) -> bool {
     a.contains(b) || b.contains(a)
 }
 
 /// The prefix length of `0.0.0.0/N`, which requests any free subnet of that size.
-pub(crate) fn requested_size(ipam: &IpamConfig) -> Option<u8> {
+pub fn requested_size(ipam: &IpamConfig) -> Option<u8> {
     ipam.subnet.parse::<Ipv4Net>().ok().filter(|subnet| subnet.addr().is_unspecified()).map(|it| it.prefix_len())
 }
 
 /// The subnets of networks, each with the network's name.
-pub(crate) fn subnets_with_network_names<'a>(
+pub fn subnets_with_network_names<'a>(
     networks: impl Iterator<Item = (&'a [IpamConfig], &'a str)>,
 ) -> Vec<(Ipv4Net, &'a str)> {
     let parse_subnet = |ipam: &IpamConfig| ipam.subnet.parse().ok().filter(|_| requested_size(ipam).is_none());
@@ -83,7 +83,7 @@ pub(crate) fn subnets_with_network_names<'a>(
 ///
 /// # Errors
 /// If the subnet is malformed, unusable, or overlaps one in use.
-pub(crate) fn validate_subnet(
+pub fn validate_subnet(
     requested_ipam: &IpamConfig,
     used_subnets: &[(Ipv4Net, &str)],
 ) -> Result<IpamConfig, SubnetError> {
@@ -145,7 +145,7 @@ pub(crate) fn validate_subnet(
 ///
 /// # Errors
 /// Same errors as [`validate_subnet`].
-pub(crate) fn validate_network_subnets<'a>(
+pub fn validate_network_subnets<'a>(
     requested_ipam: &[IpamConfig],
     name: &'a str,
     mut used_subnets: Vec<(Ipv4Net, &'a str)>,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::MountType;
 use skep_common::duration::SECOND_NS;
 
 use super::service::host_ports;
@@ -10,7 +11,6 @@ use super::{
     Annotations, ContainerSpec, ContainerStatus, Endpoint, LogDriver, Meta, Mount, NetworkId, NodeId, Placement,
     PortConfig, PortProtocol, Resources, RestartCondition, ServiceId, SlotState, TaskId, TaskReason, TaskState,
 };
-use crate::api::MountType;
 
 /// Default restart delay.
 pub const RESTART_DELAY_DEFAULT_NS: i64 = 5 * SECOND_NS;
@@ -50,7 +50,7 @@ pub struct ResourceRequirements {
 
 impl ResourceRequirements {
     /// Identifies the limits that change in a running container. Nodes and managers of different releases compare it.
-    pub(crate) fn limits_key(&self) -> String {
+    pub fn limits_key(&self) -> String {
         let swap = self.swap_bytes.map(|bytes| bytes.to_string()).unwrap_or_default();
         format!("{}/{}/{}/{swap}", self.limits.nano_cpus, self.limits.memory_bytes, self.limit_pids)
     }
@@ -73,7 +73,7 @@ pub struct RestartPolicy {
 
 impl RestartPolicy {
     /// Restart backoff: nanoseconds before the next task runs, after this many consecutive failures.
-    pub(crate) fn backoff_after_failures(&self, failures: u32) -> i64 {
+    pub fn backoff_after_failures(&self, failures: u32) -> i64 {
         let base_delay_ns = self.delay_ns.unwrap_or(RESTART_DELAY_DEFAULT_NS).max(0);
         let max_delay = self.delay_max_ns.unwrap_or(base_delay_ns).max(base_delay_ns);
         base_delay_ns.saturating_mul(1 << failures.saturating_sub(1).min(62)).min(max_delay)
@@ -119,7 +119,7 @@ pub struct TaskSpec {
 impl TaskSpec {
     /// Whether the task writes to volumes or directories that may be shared. Their backing storage is unknown here, so
     /// two concurrent tasks might write to the same files.
-    pub(crate) fn writes_shared_mounts(&self) -> bool {
+    pub fn writes_shared_mounts(&self) -> bool {
         let is_shared_mount = |mount: &Mount| {
             matches!(mount.r#type(), MountType::Bind | MountType::Volume)
                 && !mount.source.is_empty()
@@ -129,22 +129,22 @@ impl TaskSpec {
     }
 
     /// Whether a task must stop before its replacement starts, even on another node.
-    pub(crate) fn requires_stop_before_replacement(&self) -> bool {
+    pub fn requires_stop_before_replacement(&self) -> bool {
         self.single || self.writes_shared_mounts()
     }
 
     /// The effective restart policy.
-    pub(crate) fn restart_policy(&self) -> RestartPolicy {
+    pub fn restart_policy(&self) -> RestartPolicy {
         self.restart.unwrap_or_default()
     }
 
     /// Connection drain timeout of a stopping task, in nanoseconds.
-    pub(crate) fn connection_drain_timeout_ns(&self) -> i64 {
+    pub fn connection_drain_timeout_ns(&self) -> i64 {
         self.stop_drain_ns.unwrap_or(STOP_DRAIN_DEFAULT_NS).max(0)
     }
 
     /// Nanoseconds between the stop signal and the forced kill.
-    pub(crate) fn stop_grace_period_ns(&self) -> i64 {
+    pub fn stop_grace_period_ns(&self) -> i64 {
         self.container.stop_grace_period_ns.unwrap_or(GRACE_DEFAULT_NS)
     }
 }
@@ -181,7 +181,7 @@ pub struct TaskStatus {
     /// prepared to stop the task when its lease from the managers expires.
     pub single_since: u64,
     /// It is here because [`Task`] is public and can get no field, whereas other crates cannot name this type.
-    pub(crate) details: TaskDetails,
+    pub details: TaskDetails,
 }
 
 /// One network of a task, with the address that it was given.
@@ -274,18 +274,18 @@ impl Task {
     }
 
     /// Orders the tasks of a slot, oldest first, regardless of the clocks of the leaders that created them.
-    pub(crate) fn creation_order_key(&self) -> (u64, i64, &TaskId) {
+    pub fn creation_order_key(&self) -> (u64, i64, &TaskId) {
         (self.created_at_version, self.meta.created_at_ns, &self.id)
     }
 
     /// When the task started waiting to be set to RUNNING, in nanoseconds since the epoch.
-    pub(crate) fn waits_since_ns(&self) -> i64 {
+    pub fn waits_since_ns(&self) -> i64 {
         if self.waiting_since_ns == 0 { self.meta.created_at_ns } else { self.waiting_since_ns }
     }
 
     /// The task with its timestamps clamped to `now_ns`; `None` if none is later. After the clock was set back, or a
     /// leader's clock was ahead, delays counted from such a timestamp would last too long.
-    pub(crate) fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
+    pub fn clamp_timestamps(&self, now_ns: i64) -> Option<Self> {
         let is_desired_ready = self.desired_state == TaskState::Ready;
         let skew_ns = self.waits_since_ns().saturating_sub(now_ns).max(0);
         let skew_ns = if is_desired_ready || self.state() < TaskState::Running { skew_ns } else { 0 };
@@ -304,7 +304,7 @@ impl Task {
     }
 
     /// The number of consecutive failures in this task's slot, including its own.
-    pub(crate) fn consecutive_failure_count(&self) -> u32 {
+    pub fn consecutive_failure_count(&self) -> u32 {
         let earlier_failures = if self.run_time_ns() >= HEALTHY_AFTER_NS { 0 } else { self.failures };
         match self.state() {
             TaskState::Complete => 0,
@@ -320,19 +320,19 @@ impl Task {
     }
 
     /// When the task last made progress towards running, in nanoseconds since the epoch; `None` if it is running or is not meant to run.
-    pub(crate) fn last_progress_ns(&self) -> Option<i64> {
+    pub fn last_progress_ns(&self) -> Option<i64> {
         let is_starting = self.desired_state == TaskState::Running && self.state() < TaskState::Running
             || self.waits_only_for_predecessor() && self.state() < TaskState::Ready;
         is_starting.then(|| self.applied_at_ns().max(self.waits_since_ns()))
     }
 
     /// Whether nothing but an earlier task of its slot keeps the task from starting once it is prepared.
-    pub(crate) fn waits_only_for_predecessor(&self) -> bool {
+    pub fn waits_only_for_predecessor(&self) -> bool {
         self.desired_state == TaskState::Ready && self.waits_for.is_empty() && self.not_before_ns == 0
     }
 
     /// Whether the task's spec or its image has a health check.
-    pub(crate) fn has_health_check(&self) -> bool {
+    pub fn has_health_check(&self) -> bool {
         self.status.container.as_ref().is_some_and(|it| it.health() != super::ContainerHealth::Unknown)
             || self
                 .spec
@@ -344,7 +344,7 @@ impl Task {
     }
 
     /// Whether the task has exited with 0, and is not meant to serve: it has no port, route or health check.
-    pub(crate) fn has_done_its_work(&self) -> bool {
+    pub fn has_done_its_work(&self) -> bool {
         self.state() == TaskState::Complete
             && self.endpoint.ports.is_empty()
             && self.endpoint.route_ports.is_empty()
@@ -367,7 +367,7 @@ impl Task {
     }
 
     /// Whether a task on another node will replace this one.
-    pub(crate) fn is_moving_to_other_node(&self) -> bool {
+    pub fn is_moving_to_other_node(&self) -> bool {
         !self.node_id.is_empty() && !self.preferred_node.is_empty() && self.preferred_node != self.node_id
     }
 
@@ -387,30 +387,30 @@ impl Task {
     }
 
     /// Whether the task is running and is desired to run.
-    pub(crate) fn is_running_as_desired(&self) -> bool {
+    pub fn is_running_as_desired(&self) -> bool {
         self.state() == TaskState::Running && self.is_desired_to_run()
     }
 
     /// Whether the task's container ever ran, as far as is known.
-    pub(crate) fn has_started(&self) -> bool {
+    pub fn has_started(&self) -> bool {
         let implies_started =
             |state| matches!(state, TaskState::Starting | TaskState::Running | TaskState::Complete | TaskState::Failed);
         self.status.running_at_ns != 0 || implies_started(self.state())
     }
 
     /// Whether skep or the host ended the task, so that its exit says nothing about the workload.
-    pub(crate) fn was_ended_by_platform(&self) -> bool {
+    pub fn was_ended_by_platform(&self) -> bool {
         matches!(self.state(), TaskState::Shutdown | TaskState::Orphaned)
             || matches!(self.error_reason(), Some(TaskReason::MachineDown | TaskReason::LeaseExpired))
     }
 
     /// Whether the resources that this task reserved on its node stay reserved for the next task in its slot.
-    pub(crate) fn keeps_reservation_for_successor(&self) -> bool {
+    pub fn keeps_reservation_for_successor(&self) -> bool {
         self.has_started() && self.job_iteration.is_none()
     }
 
     /// Whether the task's container is running but has no health check result yet.
-    pub(crate) fn awaits_first_health_check(&self) -> bool {
+    pub fn awaits_first_health_check(&self) -> bool {
         self.state() == TaskState::Starting
             && self.status.container.as_ref().is_some_and(|container_status| container_status.pid != 0)
     }
@@ -421,31 +421,31 @@ impl Task {
     }
 
     /// The value of `single_since` for a `--single` task that its node is not told to stop when no manager responds.
-    pub(crate) const UNFENCED: u64 = u64::MAX;
+    pub const UNFENCED: u64 = u64::MAX;
 
     /// Whether the task must not run twice: because its spec says so, or because it is the only writer on shared storage.
-    pub(crate) fn is_single(&self) -> bool {
+    pub fn is_single(&self) -> bool {
         self.spec.single || self.single_since != 0
     }
 
-    pub(crate) fn is_unfenced(&self) -> bool {
+    pub fn is_unfenced(&self) -> bool {
         self.single_since == Self::UNFENCED
     }
 
     /// Whether the task's node is known to stop it when no manager responds.
-    pub(crate) fn stops_on_lease_expiry(&self) -> bool {
+    pub fn stops_on_lease_expiry(&self) -> bool {
         self.is_single()
             && !self.is_unfenced()
             && (self.single_since == 0 || self.single_since == self.status.single_since)
     }
 
     /// Whether the task has an address on the network, or had one.
-    pub(crate) fn is_attached_to_network(&self, network_id: &str) -> bool {
+    pub fn is_attached_to_network(&self, network_id: &str) -> bool {
         self.networks.iter().any(|network| network.network_id == *network_id)
     }
 
     /// Whether the task has allocated addresses, and the node has a load balancer on each of their networks.
-    pub(crate) fn has_load_balancers_on(&self, node: &super::Node) -> bool {
+    pub fn has_load_balancers_on(&self, node: &super::Node) -> bool {
         let mut allocated_attachments =
             self.networks.iter().filter(|attachment| !attachment.address.is_empty()).peekable();
         allocated_attachments.peek().is_some()
@@ -454,23 +454,23 @@ impl Task {
     }
 
     /// When the task's current state was committed, in nanoseconds since the epoch (leader's clock).
-    pub(crate) fn applied_at_ns(&self) -> i64 {
+    pub fn applied_at_ns(&self) -> i64 {
         if self.status.applied_at_ns == 0 { self.status.timestamp_ns } else { self.status.applied_at_ns }
     }
 
     /// The name of the task's container.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.annotations.name
     }
 
     /// The fixed host ports that the task occupies, as (protocol, port).
-    pub(crate) fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
+    pub fn host_ports(&self) -> impl Iterator<Item = (PortProtocol, u32)> + '_ {
         host_ports(&self.endpoint.ports)
     }
 
     /// The task's fields whose changes must be sent to its node. They exclude the node's own status reports, the object version and the
     /// waiting reasons. No text is copied, because this runs for every task report.
-    pub(crate) fn assignment_fields(&self) -> impl PartialEq + '_ {
+    pub fn assignment_fields(&self) -> impl PartialEq + '_ {
         let Self {
             status,
             meta: _,
@@ -511,7 +511,7 @@ impl Task {
     }
 
     /// The task advanced to the given state; `None` unless that state is later.
-    pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
+    pub fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
         let status = self.status.with_later_state(state, message, now_ns)?;
         let mut task = self.clone();
         task.set_status(status.into());
@@ -521,13 +521,13 @@ impl Task {
 
 impl TaskStatus {
     /// The status of a newly created task.
-    pub(crate) fn created(now_ns: i64) -> Self {
+    pub fn created(now_ns: i64) -> Self {
         Self { timestamp_ns: now_ns, applied_at_ns: now_ns, message: "created".into(), ..Self::default() }
     }
 
     /// The status advanced to the given state, with no error and the container status preserved; `None` unless that
     /// state is later. `now_ns` is in nanoseconds since the epoch.
-    pub(crate) fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
+    pub fn with_later_state(&self, state: TaskState, message: &str, now_ns: i64) -> Option<Self> {
         if state <= self.state {
             return None;
         }
@@ -544,7 +544,7 @@ impl TaskStatus {
 
     /// The status with its node's report applied; `None` if nothing changes or a node may not report that state.
     /// `now_ns` is the leader's clock in nanoseconds since the epoch.
-    pub(crate) fn with_node_report(&self, reported_status: &Self, now_ns: i64) -> Option<Self> {
+    pub fn with_node_report(&self, reported_status: &Self, now_ns: i64) -> Option<Self> {
         if !(TaskState::Accepted..=TaskState::Rejected).contains(&reported_status.state) {
             return None;
         }

@@ -3,14 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::constraints::Constraint;
-use super::{
-    BlobReference, Endpoint, EndpointSpec, Node, PortConfig, Service, ServiceSpec, Task, TaskSpec, TaskState,
-    constraints,
-};
+use super::constraints::{self, Constraint};
+use super::{BlobReference, Endpoint, EndpointSpec, Node, PortConfig, Service, ServiceSpec, Task, TaskSpec, TaskState};
 
 /// Prefix of the status error of a running task whose in-place update has not been applied.
-pub(crate) const NOT_ADJUSTED: &str = "not changed yet: ";
+pub const NOT_ADJUSTED: &str = "not changed yet: ";
 
 /// Whether an update has to replace the task; `node` is its node, if known. Changes that can be applied in place do not
 /// count.
@@ -56,7 +53,7 @@ impl TaskSpec {
 }
 
 /// Whether changing a service from `old_spec` to `desired_spec` may require replacing tasks, regardless of their nodes.
-pub(crate) fn requires_replacement(old_spec: &ServiceSpec, desired_spec: &ServiceSpec) -> bool {
+pub fn requires_replacement(old_spec: &ServiceSpec, desired_spec: &ServiceSpec) -> bool {
     let mut task = Task { spec: old_spec.task.clone(), ..Task::default() };
     task.status.state = TaskState::Running;
     let (old_ports, new_ports) = (&old_spec.endpoint.ports, &desired_spec.endpoint.ports);
@@ -72,7 +69,7 @@ pub(crate) fn requires_replacement(old_spec: &ServiceSpec, desired_spec: &Servic
 /// Returns a copy of the task with the service changes that can be applied without recreating its container: resource limits, routing mesh
 /// ports, restart policy and placement. Returns `None` if nothing changes. If the task must be replaced anyway, only its ports and its
 /// secret and config versions are updated.
-pub(crate) fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
+pub fn updated_in_place(service: &Service, task: &Task, node: Option<&Node>) -> Option<Task> {
     let updated_task = with_spec_changes(service, task, node);
     // Check the ports used by HTTP routes separately, because another service's routes can change them while this service's spec stays the
     // same. An outdated task keeps its old route ports, since those match the image that it runs.
@@ -229,7 +226,7 @@ fn spec_matches(desired: &TaskSpec, task: &Task, node: Option<&Node>) -> bool {
 }
 
 /// Whether the task has an endpoint on the ingress network, so that any routing mesh port can be forwarded to it.
-pub(crate) fn is_on_ingress_network(task: &Task) -> bool {
+pub fn is_on_ingress_network(task: &Task) -> bool {
     let requested_in_spec = |network: &str| task.spec.networks.iter().any(|attachment| attachment.target == *network);
     task.networks.iter().any(|network| !network.address.is_empty() && !requested_in_spec(&network.network_id))
 }
@@ -253,7 +250,7 @@ fn endpoint_matches(desired_endpoint: &EndpointSpec, task: &Task) -> bool {
 }
 
 /// Whether the allocated ports match the requested ones; an unspecified published port matches any number.
-pub(crate) fn ports_match(desired_ports: &[PortConfig], allocated_ports: &[PortConfig]) -> bool {
+pub fn ports_match(desired_ports: &[PortConfig], allocated_ports: &[PortConfig]) -> bool {
     let port_matches = |desired_port: &PortConfig, allocated_port: &PortConfig| {
         (desired_port.published_port == 0 || desired_port.published_port == allocated_port.published_port)
             && (&desired_port.name, desired_port.protocol, desired_port.target_port, desired_port.publish_mode)
@@ -275,7 +272,7 @@ pub(crate) fn ports_match(desired_ports: &[PortConfig], allocated_ports: &[PortC
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{ContainerSpec, NetworkAttachment, NodeDescription, NodeState, PublishMode, TaskStatus};
+    use crate::objects::{ContainerSpec, NetworkAttachment, NodeDescription, NodeState, PublishMode, TaskStatus};
 
     fn spec(change: impl Fn(&mut TaskSpec)) -> TaskSpec {
         let container = ContainerSpec { image: "web:1".into(), ..ContainerSpec::default() };
@@ -314,9 +311,9 @@ mod tests {
         check(spec(|s| s.resources.memory_swappiness = Some(0)), TaskState::Running, true);
         check(spec(|s| s.resources.reservations.memory_bytes = 1 << 30), TaskState::Running, true);
         check(container(|c| c.privileged = true), TaskState::Running, true);
-        check(container(|c| c.post_start.push(crate::model::Hook::default())), TaskState::Running, true);
-        check(container(|c| c.pre_stop.push(crate::model::Hook::default())), TaskState::Running, true);
-        check(spec(|s| s.restart = Some(crate::model::RestartPolicy::default())), TaskState::Running, false);
+        check(container(|c| c.post_start.push(crate::objects::Hook::default())), TaskState::Running, true);
+        check(container(|c| c.pre_stop.push(crate::objects::Hook::default())), TaskState::Running, true);
+        check(spec(|s| s.restart = Some(crate::objects::RestartPolicy::default())), TaskState::Running, false);
         // New credentials replace only a task that has yet to pull its image.
         check(container(|c| c.registry_auth = "x".into()), TaskState::Running, false);
         check(container(|c| c.registry_auth = "x".into()), TaskState::Preparing, true);

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::DataExpectation;
+
 use super::{Task, TaskState, TaskStatus};
-use crate::api::DataExpectation;
 
 macro_rules! task_reasons {
     ($($(#[$doc:meta])* $variant:ident $name:literal,)*) => {
@@ -86,7 +87,7 @@ task_reasons! {
 }
 
 impl TaskReason {
-    pub(crate) fn from_name(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         Self::ALL.iter().copied().find(|reason| reason.name() == name).unwrap_or(Self::Unknown)
     }
 }
@@ -115,7 +116,7 @@ impl From<TaskReason> for TaskCause {
 
 /// The private state of a task.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct TaskDetails {
+pub struct TaskDetails {
     pub(super) error: Option<TaskCause>,
     pub(super) waits_for: Option<TaskReason>,
     pub(super) waits_out: Option<TaskReason>,
@@ -130,7 +131,7 @@ pub(crate) struct TaskDetails {
 
 /// What a node reports about a task.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct TaskReport {
+pub struct TaskReport {
     pub status: TaskStatus,
     /// The cause of the status's error.
     pub cause: Option<TaskCause>,
@@ -178,7 +179,7 @@ impl Task {
     }
 
     /// The reason code for the task's `waits_for` message; `None` if the message is empty.
-    pub(crate) fn waits_for_reason(&self) -> Option<TaskReason> {
+    pub fn waits_for_reason(&self) -> Option<TaskReason> {
         self.reason_for(Field::WaitsFor)
     }
 
@@ -188,42 +189,42 @@ impl Task {
     }
 
     /// The cause that was stored with `status.err`.
-    pub(crate) fn error_cause(&self) -> Option<TaskCause> {
+    pub fn error_cause(&self) -> Option<TaskCause> {
         self.stored_cause(Field::Error)
     }
 
-    pub(crate) fn with_error(mut self, cause: impl Into<TaskCause>, text: &str) -> Self {
+    pub fn with_error(mut self, cause: impl Into<TaskCause>, text: &str) -> Self {
         text.clone_into(&mut self.status.err);
         self.store_cause(Field::Error, Some(cause.into()));
         self
     }
 
-    pub(crate) fn with_waits_for(mut self, reason: TaskReason, text: &str) -> Self {
+    pub fn with_waits_for(mut self, reason: TaskReason, text: &str) -> Self {
         text.clone_into(&mut self.waits_for);
         self.store_cause(Field::WaitsFor, Some(reason.into()));
         self
     }
 
-    pub(crate) fn with_waits_out(mut self, reason: TaskReason, wait_message: &str) -> Self {
+    pub fn with_waits_out(mut self, reason: TaskReason, wait_message: &str) -> Self {
         wait_message.clone_into(&mut self.waits_out);
         self.store_cause(Field::WaitsOut, Some(reason.into()));
         self
     }
 
-    pub(crate) fn without_waits(mut self) -> Self {
+    pub fn without_waits(mut self) -> Self {
         self.waits_for.clear();
         self.waits_out.clear();
         (self.status.details.waits_for, self.status.details.waits_out) = (None, None);
         self
     }
 
-    pub(crate) fn to_report(&self) -> TaskReport {
+    pub fn to_report(&self) -> TaskReport {
         let status = TaskStatus { details: TaskDetails::default(), ..self.status.clone() };
         TaskReport { cause: self.error_cause(), ..status.into() }
     }
 
     /// Replaces the status, except for the private details. If the report has no cause and the error is unchanged, the stored cause is kept.
-    pub(crate) fn set_status(&mut self, report: TaskReport) {
+    pub fn set_status(&mut self, report: TaskReport) {
         let cause = report.cause.or_else(|| self.error_cause().filter(|_| self.status.err == report.status.err));
         self.status = TaskStatus { details: std::mem::take(&mut self.status.details), ..report.status };
         self.store_cause(Field::Error, cause);
@@ -271,10 +272,11 @@ mod tests {
     #[test]
     fn every_task_reason_round_trips_regardless_of_text_and_is_documented() {
         for &reason in TaskReason::ALL {
-            let stored = crate::api::Task::from(task(TaskState::Failed, "").with_error(reason, MACHINE_WENT_DOWN));
+            let stored =
+                skep_cluster_api::Task::from(task(TaskState::Failed, "").with_error(reason, MACHINE_WENT_DOWN));
             assert_eq!(Task::from(stored).reason(), Some(reason));
             let row = format!("| `{}` |", reason.name());
-            assert!(include_str!("../../../docs/reference/tasks.md").contains(&row), "{row}");
+            assert!(include_str!("../../../../docs/reference/tasks.md").contains(&row), "{row}");
         }
     }
 

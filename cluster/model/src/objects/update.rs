@@ -54,7 +54,7 @@ pub enum Phase {
 
 impl Phase {
     /// The update or rollback configuration that applies in this phase, if any.
-    pub(crate) fn config(&self) -> Option<&UpdateConfig> {
+    pub fn config(&self) -> Option<&UpdateConfig> {
         match self {
             Self::Active { config, .. } => Some(config),
             _ => None,
@@ -68,16 +68,16 @@ impl Phase {
 }
 
 /// The status message of an update in progress.
-pub(crate) const UPDATE_IN_PROGRESS: &str = "update in progress";
+pub const UPDATE_IN_PROGRESS: &str = "update in progress";
 
 impl UpdateStatus {
     /// The status in a state that no failure or dependency has caused.
-    pub(crate) fn with_state(self, state: UpdateState, message: &str) -> Self {
+    pub fn with_state(self, state: UpdateState, message: &str) -> Self {
         Self { state, message: message.to_owned(), details: UpdateDetails::default(), ..self }
     }
 
     /// The status of an update or a rollback that replaces tasks.
-    pub(crate) fn in_progress(self, is_rollback: bool) -> Self {
+    pub fn in_progress(self, is_rollback: bool) -> Self {
         match is_rollback {
             true => self.with_state(UpdateState::RollbackStarted, "rollback in progress"),
             false => self.with_state(UpdateState::Updating, UPDATE_IN_PROGRESS),
@@ -86,18 +86,18 @@ impl UpdateStatus {
 }
 
 impl super::ServiceSpec {
-    pub(crate) fn starts_first(&self) -> bool {
+    pub fn starts_first(&self) -> bool {
         self.update.is_some_and(|config| config.order == UpdateOrder::StartFirst)
     }
 }
 
 impl Service {
-    pub(crate) fn update_details(&self) -> Option<&UpdateDetails> {
+    pub fn update_details(&self) -> Option<&UpdateDetails> {
         self.update_status.as_ref().map(|status| &status.details)
     }
 
     /// Describes the `--after` condition for which the service's update waits, if it does.
-    pub(crate) fn dependency_wait(&self) -> Option<&str> {
+    pub fn dependency_wait(&self) -> Option<&str> {
         self.update_details()?.dependency_wait.as_deref().filter(|_| self.phase().is_active())
     }
 
@@ -120,7 +120,7 @@ impl Service {
     }
 
     /// The number of canary slots in the active or waiting update; `None` if it has no canary or was promoted.
-    pub(crate) fn unpromoted_canary_count(&self) -> Option<usize> {
+    pub fn unpromoted_canary_count(&self) -> Option<usize> {
         let is_updating = matches!(self.update_state(), UpdateState::Updating | UpdateState::Canary);
         let is_promoted = self.update_status.as_ref().is_some_and(|status| status.promoted);
         let canary_count = self.spec.update.map_or(0, |config| config.canary);
@@ -128,7 +128,7 @@ impl Service {
     }
 
     /// The ID of the node on which a slot's tasks must run, if there is only one.
-    pub(crate) fn required_node_for_slot<'a>(&'a self, task_slot: &'a TaskSlot) -> Option<&'a str> {
+    pub fn required_node_for_slot<'a>(&'a self, task_slot: &'a TaskSlot) -> Option<&'a str> {
         match task_slot {
             TaskSlot::Node(id) => Some(id.as_str()),
             TaskSlot::Slot(number) => self.node_holding_slot_volumes(*number),
@@ -136,19 +136,19 @@ impl Service {
     }
 
     /// Whether an update skips a slot because its next task could run only on `node`, which accepts no tasks.
-    pub(crate) fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
+    pub fn update_skips_slot(&self, slot: &TaskSlot, node: &Node) -> bool {
         let accepts_no_tasks = node.spec.availability != NodeAvailability::Active || node.is_unready();
         accepts_no_tasks && self.required_node_for_slot(slot) == Some(node.id.as_str())
     }
 
     /// Whether tasks that the update has not reached yet restart with their old spec.
-    pub(crate) fn is_rollout_paused_or_canary(&self) -> bool {
+    pub fn is_rollout_paused_or_canary(&self) -> bool {
         self.phase() == Phase::Paused || self.unpromoted_canary_count().is_some()
     }
 
     /// The service as it was before its canary update, or before an update that `has_failed`. Slots that the update has not reached still
     /// get their tasks from this earlier spec.
-    pub(crate) fn with_pre_update_spec(&self, has_failed: bool) -> Option<Self> {
+    pub fn with_pre_update_spec(&self, has_failed: bool) -> Option<Self> {
         let is_canary_or_failed = self.unpromoted_canary_count().is_some() || has_failed;
         let spec = self.previous_spec.as_ref().filter(|_| is_canary_or_failed)?.clone();
         Some(Self { spec, spec_version: self.previous_spec_version, ..self.clone() })

@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{BackupPolicy, MountType, MountedData, VolumeCopy};
 use skep_common::mount_point::normalised;
 use skep_common::names::image_volume_name;
 use skep_common::template;
 
 use super::{Mode, Mount, Node, Schedule, Service, Task, TaskSpec};
-use crate::api::{BackupPolicy, MountType, MountedData, VolumeCopy};
 
 /// Whether the name of a copy is that of a host directory, and not of a volume.
 pub fn is_directory(name: &str) -> bool {
@@ -37,7 +37,7 @@ fn is_local_volume(mount: &Mount) -> bool {
 }
 
 /// The name of a mount's local volume or host directory, which may be a template.
-pub(crate) fn source_name(mount: &Mount) -> Option<Cow<'_, str>> {
+pub fn source_name(mount: &Mount) -> Option<Cow<'_, str>> {
     if is_local_volume(mount) {
         return Some(mount.source.as_str().into());
     }
@@ -48,7 +48,7 @@ pub(crate) fn source_name(mount: &Mount) -> Option<Cow<'_, str>> {
 
 impl TaskSpec {
     /// The last part of the image's name, without its version.
-    pub(crate) fn image_name(&self) -> &str {
+    pub fn image_name(&self) -> &str {
         let name = self.container.image.split('@').next().unwrap_or_default();
         name.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default()
     }
@@ -59,7 +59,7 @@ impl TaskSpec {
     }
 
     /// The mounts of which the swarm records copies, each with its source: local volumes, and writable host directories.
-    pub(crate) fn recorded_mounts(&self) -> impl Iterator<Item = (&Mount, Cow<'_, str>)> {
+    pub fn recorded_mounts(&self) -> impl Iterator<Item = (&Mount, Cow<'_, str>)> {
         let mounts = self.container.mounts.iter().filter_map(|mount| Some((mount, source_name(mount)?)));
         mounts.filter(|(mount, source)| !mount.read_only || !is_directory(source))
     }
@@ -67,7 +67,7 @@ impl TaskSpec {
 
 impl Task {
     /// The volume that a mount source names on `node`; `None` if its template is invalid.
-    pub(crate) fn volume_name<'a>(&self, source: &'a str, node: Option<&Node>) -> Option<Cow<'a, str>> {
+    pub fn volume_name<'a>(&self, source: &'a str, node: Option<&Node>) -> Option<Cow<'a, str>> {
         if !source.contains("{{") {
             return Some(source.into());
         }
@@ -90,22 +90,22 @@ impl Task {
     }
 
     /// The names of the task's local volumes and writable host directories on `node`.
-    pub(crate) fn volume_names(&self, node: Option<&Node>) -> Vec<String> {
+    pub fn volume_names(&self, node: Option<&Node>) -> Vec<String> {
         self.names_of(node, |_| true)
     }
 
     /// Those of [`Self::volume_names`] that the task can write to.
-    pub(crate) fn writable_volume_names(&self, node: Option<&Node>) -> Vec<String> {
+    pub fn writable_volume_names(&self, node: Option<&Node>) -> Vec<String> {
         self.names_of(node, |mount| !mount.read_only)
     }
 
     /// What the node has found at the mounts of the task's container; `None` until it has said so.
-    pub(crate) fn mounted_data(&self) -> Option<&MountedData> {
+    pub fn mounted_data(&self) -> Option<&MountedData> {
         self.status.container.as_ref()?.data.as_ref()
     }
 
     /// Whether this task and `other` would write to the same volume if both ran on `node`.
-    pub(crate) fn shares_writable_volume(&self, other: &Self, node: Option<&Node>) -> bool {
+    pub fn shares_writable_volume(&self, other: &Self, node: Option<&Node>) -> bool {
         let volume_names = self.writable_volume_names(node);
         !volume_names.is_empty() && other.writable_volume_names(node).iter().any(|name| volume_names.contains(name))
     }
@@ -118,17 +118,12 @@ impl Task {
 
 impl Service {
     /// The number of replicas; 0 unless the service is replicated.
-    pub(crate) fn replica_count(&self) -> u64 {
+    pub fn replica_count(&self) -> u64 {
         if let Mode::Replicated(replicas) = self.spec.mode { self.effective_replicas(replicas) } else { 0 }
     }
 
     /// The name that a mount's source has for a slot on `node`; `None` if its template is invalid.
-    pub(crate) fn expand_source<'a>(
-        &self,
-        source: Cow<'a, str>,
-        slot: u64,
-        node: Option<&Node>,
-    ) -> Option<Cow<'a, str>> {
+    pub fn expand_source<'a>(&self, source: Cow<'a, str>, slot: u64, node: Option<&Node>) -> Option<Cow<'a, str>> {
         if !source.contains("{{") {
             return Some(source);
         }
@@ -154,13 +149,13 @@ impl Service {
     }
 
     /// Whether a slot mounts this volume or directory on `node` if it has the task spec `spec`.
-    pub(crate) fn mounts_volume(&self, spec: &TaskSpec, slot: u64, name: &str, node: Option<&Node>) -> bool {
+    pub fn mounts_volume(&self, spec: &TaskSpec, slot: u64, name: &str, node: Option<&Node>) -> bool {
         spec.recorded_mounts().any(|(_, source)| self.expand_source(source, slot, node).is_some_and(|it| it == name))
             || self.image_volume_names(slot).any(|(it, _)| it == name)
     }
 
     /// Builds a hypothetical task for a slot from the current spec, for expanding templates and checking placement. It is not stored.
-    pub(crate) fn sample_task(&self, slot: u64) -> Task {
+    pub fn sample_task(&self, slot: u64) -> Task {
         Task {
             service_id: self.id.clone(),
             service_annotations: self.spec.annotations.clone(),
@@ -175,14 +170,14 @@ impl Service {
 }
 
 impl Schedule {
-    pub(crate) fn of_backup(policy: &BackupPolicy) -> Self {
+    pub fn of_backup(policy: &BackupPolicy) -> Self {
         Self { cron: policy.schedule.clone(), time_zone: policy.time_zone.clone(), ..Self::default() }
     }
 }
 
 impl Node {
     /// Builds the record of a volume's copy on this node, without storing it.
-    pub(crate) fn new_volume_copy(&self, name: &str) -> VolumeCopy {
+    pub fn new_volume_copy(&self, name: &str) -> VolumeCopy {
         VolumeCopy {
             id: VolumeCopy::id_of(name, &self.id),
             name: name.to_owned(),

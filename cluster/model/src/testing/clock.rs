@@ -11,13 +11,13 @@ use skep_common::duration::nanoseconds;
 use crate::env::Clock;
 
 /// The initial time of every wall clock, since the epoch.
-pub(super) const START_TIME: Duration = Duration::from_secs(1_700_000_000);
+pub const START_TIME: Duration = Duration::from_secs(1_700_000_000);
 /// How often `sleep_until` polls the wall clock.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// One host's clock. Clones share state.
 #[derive(Debug, Clone)]
-pub(crate) struct VirtualClock {
+pub struct VirtualClock {
     started: tokio::time::Instant,
     /// Nanoseconds by which the wall clock is ahead of the time that has passed.
     offset_ns: Arc<AtomicI64>,
@@ -26,12 +26,13 @@ pub(crate) struct VirtualClock {
 #[expect(clippy::disallowed_methods, reason = "this is the clock that is handed in")]
 impl VirtualClock {
     /// Must be called inside a runtime whose time is paused.
-    pub(crate) fn new() -> Self {
+    #[expect(clippy::new_without_default, reason = "it needs a runtime")]
+    pub fn new() -> Self {
         Self { started: tokio::time::Instant::now(), offset_ns: Arc::default() }
     }
 
     /// Steps the wall clock.
-    pub(crate) fn set_ahead(&self, by_ns: i64) {
+    pub fn set_ahead(&self, by_ns: i64) {
         self.offset_ns.store(by_ns, Ordering::Relaxed);
     }
 }

@@ -1,7 +1,7 @@
 //! A simulated host without a kernel: containers start at once and stop on request. It outlives its agent, as
 //! containers do.
 //!
-//! The simulated [`World`](super::World) drives it step by step; a real agent drives it as its [`Executor`].
+//! The simulated `World` drives it step by step; a real agent drives it as its [`Executor`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,11 +18,11 @@ use crate::executor::{
     Attended, ContainerObservation, Controller, Executor, ExecutorError, NetworkConfigResult, NodeNetwork,
     OpenedTunnel, TunnelOpenError, Usage,
 };
-use crate::model::{
+use crate::version::LEVEL;
+use crate::{
     AssignedBlob, ContainerStatus, LogLine, LogOptions, LogStream, NodeDescription, Platform, Resources, Task, TaskId,
     TunnelEnd, blob_references,
 };
-use crate::version::LEVEL;
 
 /// The simulated behaviour of an image's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -136,23 +136,23 @@ impl Machine {
     }
 
     /// Appends a line to every container's log.
-    pub(crate) fn say(&self, text: &str) {
+    pub fn say(&self, text: &str) {
         lock(&self.0.lines).push(text.into());
         self.0.changes.send_modify(|count| *count += 1);
     }
 
     /// The number of active log readers.
-    pub(crate) fn readers(&self) -> usize {
+    pub fn readers(&self) -> usize {
         Arc::strong_count(&self.0.readers) - 1
     }
 
     /// Sets whether listing the host's task containers fails.
-    pub(crate) fn set_blind(&self, blind: bool) {
+    pub fn set_blind(&self, blind: bool) {
         self.0.blind.store(blind, Ordering::Relaxed);
     }
 
     /// Sets whether stopping a container hangs.
-    pub(crate) fn set_stubborn(&self, stubborn: bool) {
+    pub fn set_stubborn(&self, stubborn: bool) {
         self.0.stubborn.send_replace(stubborn);
     }
 
@@ -162,12 +162,12 @@ impl Machine {
     }
 
     /// Drops the data plane, as a reboot would.
-    pub(crate) fn forget_network(&self) {
+    pub fn forget_network(&self) {
         *lock(&self.0.network) = None;
     }
 
     /// Ends the running containers whose image is set to exit by itself.
-    pub(crate) fn fates_come_true(&self) {
+    pub fn fates_come_true(&self) {
         for (task, container) in self.containers().into_iter().filter(|(_, found)| found.running) {
             match self.fate(&container.image) {
                 Fate::Fails => self.with(&task, |found| (found.running, found.exit_code) = (false, 1)),
@@ -288,7 +288,7 @@ impl Executor for Machine {
 }
 
 /// The node description of a simulated host.
-pub(super) fn description(hostname: &str) -> NodeDescription {
+pub fn description(hostname: &str) -> NodeDescription {
     NodeDescription {
         hostname: hostname.to_owned(),
         platform: Some(Platform { architecture: "x86_64".into(), os: "linux".into() }),

@@ -1,6 +1,6 @@
 //! Service specs used by the simulation tests.
 
-use crate::model::{Annotations, ContainerSpec, Mode, NetworkAttachmentSpec, PortConfig, ServiceSpec, TaskSpec};
+use crate::{Annotations, ContainerSpec, Mode, NetworkAttachmentSpec, PortConfig, ServiceSpec, TaskSpec};
 
 /// A replicated service named "web" with this replica count and image.
 pub fn replicated(replicas: u64, image: &str) -> ServiceSpec {

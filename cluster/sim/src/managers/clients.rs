@@ -8,6 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::{
+    Annotations, ContainerSpec, CreateServiceRequest, GetServiceRequest, RemoveServiceRequest, ReplicatedService,
+    ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
+};
+use skep_cluster_model::env::{Clock, Random, SeededRng};
+use skep_cluster_model::error::{UNTOUCHED_METADATA, error_kind_of_status};
+use skep_cluster_transport::Caller;
 use skep_common::ErrorKind;
 use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
@@ -18,14 +26,6 @@ use tonic::{Code, Response, Status};
 use tower::Service;
 
 use super::network::{Network, Running};
-use crate::api::control_client::ControlClient;
-use crate::api::{
-    Annotations, ContainerSpec, CreateServiceRequest, GetServiceRequest, RemoveServiceRequest, ReplicatedService,
-    ServiceSpec, TaskSpec, UpdateServiceRequest, service_spec,
-};
-use crate::env::{Clock, Random, SeededRng};
-use crate::error::{UNTOUCHED_METADATA, error_kind_of_status};
-use crate::transport::Caller;
 
 /// The label that holds the value that a call wrote to a service. No two calls write the same value.
 const VALUE: &str = "value";

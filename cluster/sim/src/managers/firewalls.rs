@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::{ListNodesRequest, Node, SessionRequest};
+use skep_cluster_store::Store;
 
 use super::Swarm;
 use super::clients::Socket;
 use super::network::Running;
-use crate::api::control_client::ControlClient;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{ListNodesRequest, Node, SessionRequest};
-use crate::store::Store;
 
 impl Swarm {
     /// A swarm whose first manager is the leader.

@@ -1,10 +1,11 @@
 //! Simulation tests of a leader whose disk fails while the other managers are healthy.
 
+use skep_cluster_api::CreateServiceRequest;
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_store::testing::disk::DiskFault;
+
 use super::Swarm;
 use super::clients::{Socket, spec};
-use super::disk::DiskFault;
-use crate::api::CreateServiceRequest;
-use crate::api::control_client::ControlClient;
 
 #[tokio::test(start_paused = true)]
 async fn write_failing_on_leader_disk_is_committed_by_next_leader() {

@@ -5,21 +5,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_cluster::node::{self, NodeError, SimManager};
+use skep_cluster_model::env::{AgentEnv, Clock, Random, SeededRng};
+use skep_cluster_model::testing::clock::VirtualClock;
+use skep_cluster_model::{Node, NodeRole};
+use skep_cluster_store::raft::RaftError;
+use skep_cluster_store::testing::disk::Disk;
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::{Caller, Peers};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::SNAPSHOT_INTERVAL;
 use super::clients::value;
-use super::clock::VirtualClock;
-use super::disk::Disk;
 use super::network::{Network, Running};
-use crate::env::{AgentEnv, Clock, Random, SeededRng};
-use crate::model::{Node, NodeRole};
-use crate::node::{self, NodeError, SimManager};
-use crate::raft::RaftError;
-use crate::store::{Store, View};
-use crate::transport::{Caller, Peers};
 
 /// The state shared by all hosts.
 #[derive(Debug, Clone)]
@@ -116,7 +116,7 @@ impl Machine {
                     tracing::info!(%error, "does not start");
                 }
                 Err(error) => {
-                    let reason = crate::error::format_error_chain(&error);
+                    let reason = skep_cluster_model::error::format_error_chain(&error);
                     return self.shared.complain(format!("{} does not start again: {reason}", self.caller.node_id));
                 }
             }
@@ -166,7 +166,7 @@ impl Machine {
             dir: self.dir.clone(),
             disk: Arc::new(self.disk.mounted(power.clone(), tasks.clone())),
             peers: Arc::new(Peers::with_connector(move |to| network.channel(&caller, &host_power, to))),
-            executor: Arc::new(crate::sim::Machine::new(self.caller.node_id.as_str())),
+            executor: Arc::new(skep_cluster_model::testing::Machine::new(self.caller.node_id.as_str())),
             env: AgentEnv::simulated(Arc::new(self.clock.clone()), self.rng.clone()),
             snapshot_interval: SNAPSHOT_INTERVAL,
         };

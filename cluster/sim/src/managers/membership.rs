@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::{GetNodeRequest, NodeRole, UpdateNodeRequest};
+use skep_cluster_store::Store;
+
 use super::Swarm;
 use super::clients::Socket;
 use super::machine::Machine;
 use super::network::Running;
-use crate::api::control_client::ControlClient;
-use crate::api::{GetNodeRequest, NodeRole, UpdateNodeRequest};
-use crate::store::Store;
 
 /// Demotions leave this many managers.
 const MANAGERS_MIN: usize = 3;

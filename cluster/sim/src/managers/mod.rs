@@ -3,8 +3,6 @@
 //! state must be consistent.
 
 mod clients;
-mod clock;
-mod disk;
 #[cfg(test)]
 mod firewalls;
 #[cfg(test)]
@@ -17,18 +15,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use prost::Message;
+use skep_cluster::node::bootstrap_managers;
+use skep_cluster_api::{ClusterSpec, NodeRole};
+use skep_cluster_model::env::{AgentEnv, Clock, Random, SeededRng};
+use skep_cluster_model::testing::clock;
+pub(crate) use skep_cluster_model::testing::clock::VirtualClock;
+use skep_cluster_model::{Mode, NodeId};
+pub(crate) use skep_cluster_store::testing::disk::{Disk, DiskFault};
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::Caller;
 use skep_common::duration::SECOND_NS;
 use tokio::task::JoinSet;
 
-use crate::api::{ClusterSpec, NodeRole};
-use crate::env::{AgentEnv, Clock, Random, SeededRng};
-use crate::model::{Mode, NodeId};
-use crate::node::bootstrap_managers;
-use crate::store::{Store, View};
-use crate::transport::Caller;
 use clients::{Calls, Client};
-pub(crate) use clock::VirtualClock;
-pub(crate) use disk::{Disk, DiskFault};
 use machine::{Machine, Shared};
 use network::{Network, Running};
 
@@ -116,7 +115,7 @@ impl Swarm {
                     node_id: NodeId::from(format!("manager{number}").as_str()),
                     role: NodeRole::Manager,
                     cluster_id: "swarm".into(),
-                    addr: Some(([10, 0, 0, number], crate::DEFAULT_PORT).into()),
+                    addr: Some(([10, 0, 0, number], skep_cluster_transport::DEFAULT_PORT).into()),
                 };
                 let clock = VirtualClock::new();
                 let disk = Disk::new(fork_rng(), Arc::new(clock.clone()));
@@ -310,7 +309,7 @@ fn is_settled(running: &[Running]) -> bool {
         return false;
     }
     let state = first.to_snapshot().encode_to_vec();
-    let has_its_tasks = |service: &Arc<crate::model::Service>| {
+    let has_its_tasks = |service: &Arc<skep_cluster_model::Service>| {
         let active = first.tasks_of_service(&service.id).filter(|task| task.is_desired_to_run()).count() as u64;
         match &service.spec.mode {
             Mode::Replicated(replicas) if !service.pending_delete => active == *replicas,

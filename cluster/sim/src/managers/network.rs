@@ -12,6 +12,10 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use skep_cluster::node::SimManager;
+use skep_cluster_model::env::{Clock, Random, SeededRng};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::{Caller, WireError};
 use tokio::io::DuplexStream;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -19,11 +23,6 @@ use tokio_util::task::TaskTracker;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, request};
 use tonic::transport::{Channel, Endpoint, Uri};
-
-use crate::env::{Clock, Random, SeededRng};
-use crate::node::SimManager;
-use crate::timing::Timing;
-use crate::transport::{Caller, WireError};
 
 const PIPE_BYTES: usize = 1 << 20;
 

@@ -1,13 +1,15 @@
 //! Simulation tests of IP address exhaustion and reuse: no address is allocated twice, or in a way that keeps its task
 //! from running.
 
-use super::*;
-use crate::allocator::Allocator;
-use crate::env::Random;
-use crate::model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
-use crate::orchestrator::{Orchestrator, Reaper};
-use crate::reconciler::Reconciler;
-use crate::store::update;
+use skep_cluster_manager::allocator::Allocator;
+use skep_cluster_manager::orchestrator::{Orchestrator, Reaper};
+use skep_cluster_manager::reconciler::Reconciler;
+use skep_cluster_model::env::Random;
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated};
+use skep_cluster_model::{Cluster, IpamConfig, Network, NodeAvailability, TaskState, UpdateConfig, UpdateOrder};
+use skep_cluster_store::update;
+
+use crate::*;
 
 /// Adds a network with six host addresses, the first of which is the gateway.
 fn add_tiny(world: &mut World, name: &str, subnet: &str) {
@@ -55,7 +57,7 @@ fn allocator_does_not_reuse_vip_of_service_whose_new_network_has_no_free_ip() {
     world.add_service("full", on_network(replicated(4, "x"), "b")).unwrap();
     world.ticks(6);
     // Store the change as a leader without this validation would have.
-    let mut moved = crate::model::Service::clone(&world.view.services()["s"]);
+    let mut moved = skep_cluster_model::Service::clone(&world.view.services()["s"]);
     moved.spec = on_network(replicated(0, "x"), "b");
     moved.spec_version = world.view.version() + 1;
     world.apply(vec![update(moved)]);

@@ -1,15 +1,17 @@
 //! Simulation tests of updates whose dependencies are slow, fail or are rolled back.
 
-use super::order::after;
-use super::*;
-use crate::api::Admission;
-use crate::model::DependencyCondition::{Completed, Healthy, Started};
-use crate::model::{
+use skep_cluster_api::Admission;
+use skep_cluster_model::DependencyCondition::{Completed, Healthy, Started};
+use skep_cluster_model::testing::{Fate, image, replicated, scale};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{
     Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, Schedule, Service, ServiceSpec, Task, TaskState,
     UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
-use crate::store::{create, update};
-use crate::version::LEVEL;
+use skep_cluster_store::{create, update};
+
+use super::order::after;
+use crate::*;
 
 const LEVELS: [u32; 2] = [LEVEL - 1, LEVEL];
 
@@ -92,7 +94,10 @@ fn service_keeps_running_old_image_while_its_dependency_job_is_unfinished_or_fai
         assert_runs_only(world, "v1", 3);
         // A move or a restore of volumes replaces tasks in this way.
         let (service, task) = (&world.view.services()["app"], world.up("app")[0]);
-        let unit = crate::orchestrator::replace_task(&world.view, service, task, world.now_ns(), &mut || "x".into());
+        let unit =
+            skep_cluster_manager::orchestrator::replace_task(&world.view, service, task, world.now_ns(), &mut || {
+                "x".into()
+            });
         world.apply(unit);
         assert_runs_only(world, "v1", 3);
         world.roll_back_service("app").unwrap();
@@ -282,7 +287,7 @@ fn stored_replica_that_is_held_without_an_admission_record_restarts_with_pre_upd
         waits_for: "waits for service migrate to complete".into(),
         ..Task::default()
     };
-    let no_record = crate::store::remove_record::<crate::api::Admission>(&service.id);
+    let no_record = skep_cluster_store::remove_record::<skep_cluster_api::Admission>(&service.id);
     world.apply(vec![
         no_record,
         update(service),

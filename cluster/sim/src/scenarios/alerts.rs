@@ -10,27 +10,28 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::Value;
+use skep_cluster_api::alert_control_server::AlertControl;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{
+    self as api, Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest,
+    CreateBlobRequest, NodeHealth, StoreAction,
+};
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::logs::LogBroker;
+use skep_cluster_manager::status::node_reports::NodeReports;
+use skep_cluster_manager::status::problems::Monitor;
+use skep_cluster_model::env::{AgentEnv, Clock, ManualClock};
+use skep_cluster_model::executor::{WebhookRequest, WebhookResponse, WebhookSender};
+use skep_cluster_model::testing::{Fate, image, replicated};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Mode, NodeAvailability, ServiceSpec};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{ProposeError, Store, View};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::*;
-use crate::api;
-use crate::api::alert_control_server::AlertControl;
-use crate::api::control_server::Control;
-use crate::api::{
-    Alert, AlertSettings, AlertSilence, CreateAlertSilenceRequest, CreateAlertTargetRequest, CreateBlobRequest,
-    NodeHealth, StoreAction,
-};
-use crate::control::ControlService;
-use crate::env::{AgentEnv, Clock, ManualClock};
-use crate::executor::{WebhookRequest, WebhookResponse, WebhookSender};
-use crate::logs::LogBroker;
-use crate::model::{Mode, NodeAvailability, ServiceSpec};
-use crate::node_reports::NodeReports;
-use crate::problems::Monitor;
-use crate::store::{MemoryStore, ProposeError, Store, View};
-use crate::timing::Timing;
-use crate::version::LEVEL;
+use crate::*;
 
 const BASE_URL: &str = "http://receiver.test/";
 const DAY: i64 = 86_400 * SECOND;
@@ -317,7 +318,7 @@ fn rolling_update_and_draining_each_node_send_no_alert() {
         let slowly = |spec: &mut ServiceSpec| {
             image("v2")(spec);
             spec.update =
-                Some(crate::model::UpdateConfig { parallelism: 1, delay_ns: 100 * SECOND, ..Default::default() });
+                Some(skep_cluster_model::UpdateConfig { parallelism: 1, delay_ns: 100 * SECOND, ..Default::default() });
         };
         for service in ["web", "agent"] {
             swarm.world.update_service(service, slowly).unwrap();

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::model::{NodeAvailability, ServiceSpec, UpdateConfig, UpdateState};
+use skep_cluster_model::testing::{Fate, image, replicated, scale};
+use skep_cluster_model::{NodeAvailability, ServiceSpec, UpdateConfig, UpdateState};
+
+use crate::*;
 
 /// A service with four replicas of v1, one of which a canary of v2 has replaced.
 fn with_canary() -> World {

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::model::{RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateState};
+use skep_cluster_model::testing::{Fate, image, replicated};
+use skep_cluster_model::{RestartPolicy, ServiceSpec, TaskState, UpdateConfig, UpdateState};
+
+use crate::*;
 
 /// How far the clock is set back.
 const CLOCK_STEP_BACK: i64 = 900 * SECOND;
@@ -71,9 +73,9 @@ fn replacement_waits_only_a_minute_for_an_old_task_that_does_not_stop() {
     let old = world.up("s")[0].clone();
     // The node stays up for the managers, but does not act on its assignments.
     world.cut_off.insert(old.node_id.to_string());
-    let mut paused = crate::model::Node::clone(&world.view.nodes()[&old.node_id]);
-    paused.spec.availability = crate::model::NodeAvailability::Pause;
-    world.apply(vec![crate::store::update(paused)]);
+    let mut paused = skep_cluster_model::Node::clone(&world.view.nodes()[&old.node_id]);
+    paused.spec.availability = skep_cluster_model::NodeAvailability::Pause;
+    world.apply(vec![skep_cluster_store::update(paused)]);
     world.update_service("s", image("v2")).unwrap();
     world.ticks(3);
     world.set_clock_back(CLOCK_STEP_BACK);

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::*;
-use crate::model::{RestartPolicy, Task, TaskState, UpdateConfig, UpdateFailureAction, UpdateState};
+use skep_cluster_model::testing::{Fate, image, published, replicated};
+use skep_cluster_model::{RestartPolicy, Task, TaskState, UpdateConfig, UpdateFailureAction, UpdateState};
+
+use crate::*;
 
 /// Runs `ticks` ticks, and returns the start times of the service's tasks, in seconds.
 fn starts(world: &mut World, ticks: usize) -> Vec<i64> {
@@ -139,7 +141,7 @@ fn restart_backoff_does_not_prevent_reaching_max_attempts() {
     world.set_fate("bad", Fate::Fails);
     let mut spec = replicated(1, "bad");
     spec.task.restart =
-        Some(crate::model::RestartPolicy { max_attempts: 5, window_ns: 60 * SECOND, ..Default::default() });
+        Some(skep_cluster_model::RestartPolicy { max_attempts: 5, window_ns: 60 * SECOND, ..Default::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(400);
     assert!(world.view.tasks_of_service("s").all(|task| !task.is_desired_to_run()));
@@ -152,11 +154,11 @@ fn node_reboot_neither_uses_nor_resets_restart_attempts() {
     spec.task.restart = Some(RestartPolicy { max_attempts: 1, delay_ns: Some(0), ..RestartPolicy::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(10);
-    let (reboot, crash) = (crate::model::TaskReason::MachineDown, crate::model::TaskReason::OutOfMemory);
+    let (reboot, crash) = (skep_cluster_model::TaskReason::MachineDown, skep_cluster_model::TaskReason::OutOfMemory);
     for (reason, up) in [(reboot, 1), (crash, 1), (reboot, 1), (crash, 0)] {
         let mut task = Task::clone(world.up("s")[0]);
         task.status.state = TaskState::Failed;
-        world.apply(vec![crate::store::update(task.with_error(reason, "task: non-zero exit (137)"))]);
+        world.apply(vec![skep_cluster_store::update(task.with_error(reason, "task: non-zero exit (137)"))]);
         world.ticks(10);
         assert_eq!(world.up("s").len(), up, "{reason:?}");
     }

@@ -1,12 +1,15 @@
 //! Simulation tests of scheduled (cron) jobs.
 
-use super::*;
-use crate::model::{
+use skep_cluster_manager::orchestrator::Orchestrator;
+use skep_cluster_manager::reconciler::Reconciler;
+use skep_cluster_model::testing::{Fate, image, replicated};
+use skep_cluster_model::{
     DependencyCondition, Mode, NodeAvailability, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule,
     ServiceSpec, Task, TaskState,
 };
-use crate::orchestrator::Orchestrator;
-use crate::reconciler::Reconciler;
+
+use super::order;
+use crate::*;
 
 const MINUTE: i64 = 60 * SECOND;
 
@@ -198,7 +201,7 @@ fn cron_run_on_a_lost_node_is_reported_as_failed() {
     world.ticks(10);
     world.cut("node0");
     world.ticks(10);
-    let runs = crate::control::list_job_runs(&world.view, &world.view.services()["c"]);
+    let runs = skep_cluster_store::runs::list_job_runs(&world.view, &world.view.services()["c"]);
     assert_eq!((runs[0].state(), runs[0].err.as_str()), (TaskState::Failed, "its node was lost"));
 }
 
@@ -213,7 +216,7 @@ fn cron_runs_blocked_by_a_dependency_are_missed_and_do_not_accumulate() {
         .unwrap();
     world.ticks(3 * 60);
     assert_eq!(world.view.tasks_of_service("c").filter(|task| task.is_desired_to_run()).count(), 1);
-    let runs = crate::control::list_job_runs(&world.view, &world.view.services()["c"]);
+    let runs = skep_cluster_store::runs::list_job_runs(&world.view, &world.view.services()["c"]);
     assert!(runs[1].state() == TaskState::Missed && runs[1].err.contains("db"), "{runs:?}");
 }
 

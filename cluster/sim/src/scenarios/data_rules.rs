@@ -1,15 +1,16 @@
 //! Simulation tests of what plain specs get: which changes are refused, and where their tasks run.
 
 use itertools::Itertools;
+use skep_cluster_api::{MountType, Storage};
+use skep_cluster_model::testing::{image, replicated, scale};
+use skep_cluster_model::{Mode, Mount, NodeAvailability, NodeRole, ReplicatedJob, ServiceSpec};
+use skep_cluster_store::update;
 
-use super::disks::Volume;
 use super::inventory::{assert_contains, import, in_stack, nodes_of, on_node, plan_warnings, problems, reader};
 use super::volume_identity::{CONVERGENCE_ROUNDS, change, data_ids, deploy, world_with};
 use super::volumes::{labelled, separate, stateful, stop_tasks};
-use super::*;
-use crate::api::{MountType, Storage};
-use crate::model::{Mode, Mount, NodeAvailability, NodeRole, ReplicatedJob, ServiceSpec};
-use crate::store::update;
+use crate::disks::Volume;
+use crate::*;
 
 fn refusal(world: &mut World, name: &str, spec: ServiceSpec) -> String {
     world.refresh_inventory();
@@ -139,7 +140,7 @@ fn several_writers_of_one_name_are_refused_unless_the_spec_or_the_swarm_leaves_n
 #[test]
 fn name_that_is_in_use_on_several_nodes_counts_as_separate() {
     let mut world = world_with(3, separate(2));
-    let mut service = crate::model::Service::clone(&world.view.services()["s"]);
+    let mut service = skep_cluster_model::Service::clone(&world.view.services()["s"]);
     service.spec.annotations.labels.clear();
     world.apply(vec![update(service)]);
     [1, 3].into_iter().for_each(|replicas| change(&mut world, scale(replicas)));

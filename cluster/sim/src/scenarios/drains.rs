@@ -1,8 +1,10 @@
 //! Simulation tests of draining nodes for maintenance.
 
-use super::*;
-use crate::api::MountType;
-use crate::model::{Mount, NodeAvailability, ServiceSpec, UpdateConfig};
+use skep_cluster_api::MountType;
+use skep_cluster_model::testing::{Fate, replicated};
+use skep_cluster_model::{Mount, NodeAvailability, ServiceSpec, UpdateConfig};
+
+use crate::*;
 
 fn drain(world: &mut World, node: &str) {
     world.set_availability(node, NodeAvailability::Drain).unwrap();
@@ -147,7 +149,7 @@ fn cancelled_drain_leaves_no_pending_replacement_task() {
 fn draining_task_reports_that_its_replacements_have_failed() {
     let mut world = World::new(1, 0);
     let mut spec = replicated(1, "x");
-    spec.task.restart = Some(crate::model::RestartPolicy { max_attempts: 1, ..Default::default() });
+    spec.task.restart = Some(skep_cluster_model::RestartPolicy { max_attempts: 1, ..Default::default() });
     world.add_service("s", spec).unwrap();
     world.ticks(6);
     world.add_node("node1");

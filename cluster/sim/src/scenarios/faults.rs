@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use skep_cluster_api::ObjectKind;
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated, scale};
+use skep_cluster_model::{Mode, Node, NodeAvailability, NodeDescription, NodeSpec, ServiceSpec, TaskState};
+use skep_cluster_store::{create, remove};
 
-use super::*;
-use crate::api::ObjectKind;
-use crate::model::{Mode, Node, NodeAvailability, NodeDescription, NodeSpec, ServiceSpec, TaskState};
-use crate::store::{create, remove};
+use crate::*;
 
 #[test]
 fn lost_nodes_tasks_are_rescheduled_and_stopped_when_it_returns() {
@@ -47,7 +48,7 @@ fn tasks_on_unreachable_node_are_marked_orphaned_after_a_day() {
     world.cut("node0");
     world.ticks(5);
     world.update_service("s", scale(1)).unwrap();
-    world.pass(crate::orchestrator::REAPER_ORPHAN_AFTER_NS);
+    world.pass(skep_cluster_manager::orchestrator::REAPER_ORPHAN_AFTER_NS);
     world.ticks(5);
     assert_eq!(world.view.tasks().values().filter(|t| t.state() <= TaskState::Running).count(), 1);
 }

@@ -9,20 +9,20 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use futures::{FutureExt, StreamExt, stream};
 use prost::Message as _;
+use skep_cluster_api::dispatcher_server::Dispatcher as Service;
+use skep_cluster_api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
+use skep_cluster_manager::dispatcher::Dispatcher;
+use skep_cluster_model::env::{AgentEnv, Clock, SystemRng};
+use skep_cluster_model::testing::clock::VirtualClock;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{ProposeError, Store, View, create, update};
+use skep_cluster_transport::Caller;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request};
-
-use super::managers::VirtualClock;
-use crate::api::dispatcher_server::Dispatcher as Service;
-use crate::api::{AssignmentsRequest, HeartbeatRequest, NodeRole, SessionRequest, StoreAction};
-use crate::dispatcher::Dispatcher;
-use crate::env::{AgentEnv, Clock, SystemRng};
-use crate::model::{NetworkReport, Node, NodeState, Task, TaskState, TaskStatus};
-use crate::store::{MemoryStore, ProposeError, Store, View, create, update};
-use crate::timing::Timing;
-use crate::transport::Caller;
-use crate::version::LEVEL;
 
 /// A store whose commits are delayed or fail.
 struct Hampered {
@@ -167,7 +167,8 @@ async fn node_takes_no_tasks_while_it_reports_a_disk_or_network_error() {
             ("cannot change its networks: b", "takes no new tasks: cannot change its networks: b"),
             ("", ""),
         ] {
-            let condition = reported.contains("networks").then_some(crate::model::NodeCondition::NetworkError.into());
+            let condition =
+                reported.contains("networks").then_some(skep_cluster_model::NodeCondition::NetworkError.into());
             let beat = HeartbeatRequest {
                 session_id: session.clone(),
                 condition,
@@ -324,7 +325,7 @@ async fn dispatcher_keeps_node_health_only_in_memory_and_drops_it_when_session_e
         let (version, reports) = (store.view().version(), dispatcher.node_reports());
         let beat = HeartbeatRequest { session_id: session, ..Default::default() };
         for time_ns in 1..4 {
-            let health = Some(crate::api::NodeHealth { time_ns, ..Default::default() });
+            let health = Some(skep_cluster_api::NodeHealth { time_ns, ..Default::default() });
             let request = HeartbeatRequest { health: health.clone(), ..beat.clone() };
             dispatcher.heartbeat(from_node(0, request)).await.unwrap();
             assert_eq!(reports.snapshot()["node0"].health, health);

@@ -3,20 +3,19 @@
 use std::time::Duration;
 
 use itertools::Itertools;
+use skep_cluster_api::{CheckVolumesRequest, DataIdentity, FoundMount, ObjectKind, VolumeOperationKind};
+use skep_cluster_manager::scheduler::preview;
+use skep_cluster_manager::volumes::inventory::{Volumes, find_problems};
+use skep_cluster_manager::volumes::{distrust_saved_volumes, existing};
+use skep_cluster_model::data_guard::LocalData;
+use skep_cluster_model::{Mode, ReplicatedJob, Service, ServiceSpec};
+use skep_cluster_store::releases::STACK_LABEL;
+use skep_cluster_store::{create, remove};
 
-use super::disks::Volume;
 use super::volume_identity::{CONVERGENCE_ROUNDS, assert_waits, data_ids, deploy, switch, world_with};
 use super::volumes::{labelled, stateful};
-use super::*;
-use crate::api::{CheckVolumesRequest, FoundMount};
-use crate::api::{DataIdentity, ObjectKind, VolumeOperationKind};
-use crate::data_guard::LocalData;
-use crate::inventory::{Volumes, find_problems};
-use crate::model::{Mode, ReplicatedJob, Service, ServiceSpec};
-use crate::scheduler::preview;
-use crate::store::releases::STACK_LABEL;
-use crate::store::{create, remove};
-use crate::volumes::{distrust_saved_volumes, existing};
+use crate::disks::Volume;
+use crate::*;
 
 /// Puts files in the volume `data` of a node. Their data ID is the node's name.
 pub(super) fn import(world: &mut World, node: &str) {

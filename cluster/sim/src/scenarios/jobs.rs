@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{Fate, image, replicated, scale};
+use skep_cluster_model::{
     Mode, NodeAvailability, ReplicatedJob, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState, UpdateConfig,
 };
-use crate::store::update;
+use skep_cluster_store::update;
+
+use crate::*;
 
 fn job(max_concurrent: u64, total_completions: u64, image: &str) -> ServiceSpec {
     let mode = Mode::ReplicatedJob(ReplicatedJob { max_concurrent, total_completions });

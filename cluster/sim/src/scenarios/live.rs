@@ -8,6 +8,27 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use skep_cluster_agent::{Agent, AgentConfig, ConnectError, ManagerLink};
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::dispatcher_server::DispatcherServer;
+use skep_cluster_api::log_broker_server::LogBrokerServer;
+use skep_cluster_api::*;
+use skep_cluster_manager::dispatcher::Dispatcher;
+use skep_cluster_manager::leader::run_leader;
+use skep_cluster_manager::logs::{LogBroker, LogOutput, NODE_DEPTH};
+use skep_cluster_manager::scheduler::PlacementHints;
+use skep_cluster_manager::usage::UsageHub;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::testing::{Fate, Machine, on_network, published, replicated, scale};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{
+    Annotations, Cluster, ClusterSpec, LogOptions, Network, NetworkSpec, Node, NodeId, Service, ServiceSpec, Task,
+    TaskId, TaskLine,
+};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{AllocationLock, Store, View, create, remove, update};
+use skep_cluster_transport::{Caller, ConnectionKind, Managers, Peers};
 use skep_common::ErrorKind;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -15,27 +36,6 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request};
-
-use super::{Fate, Machine, on_network, published, replicated, scale};
-use crate::agent::{Agent, AgentConfig, ConnectError, ManagerLink};
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::dispatcher_server::DispatcherServer;
-use crate::api::log_broker_server::LogBrokerServer;
-use crate::api::*;
-use crate::dispatcher::Dispatcher;
-use crate::env::AgentEnv;
-use crate::leader::run_leader;
-use crate::logs::{LogBroker, LogOutput, NODE_DEPTH};
-use crate::model::{
-    Annotations, Cluster, ClusterSpec, LogOptions, Network, NetworkSpec, Node, NodeId, Service, ServiceSpec, Task,
-    TaskId, TaskLine,
-};
-use crate::scheduler::PlacementHints;
-use crate::store::{AllocationLock, MemoryStore, Store, View, create, remove, update};
-use crate::timing::Timing;
-use crate::transport::{Caller, ConnectionKind, Managers, Peers};
-use crate::usage::UsageHub;
-use crate::version::LEVEL;
 
 /// A leader on its own port, without TLS. The user agent identifies the caller instead of a certificate.
 pub(super) struct Leader {
@@ -63,7 +63,7 @@ impl Leader {
             Ok(request)
         };
         let server = Server::builder()
-            .add_service(ca_server::CaServer::new(crate::ca::CaService::new(
+            .add_service(ca_server::CaServer::new(skep_cluster_manager::ca::CaService::new(
                 store.clone(),
                 AgentEnv::system(),
                 Vec::new(),
@@ -76,7 +76,7 @@ impl Leader {
             store,
             AllocationLock::default(),
             placement_hints,
-            crate::inventory::SharedInventory::default(),
+            skep_cluster_manager::volumes::inventory::SharedInventory::default(),
             Timing::default(),
             AgentEnv::system(),
             stop.clone(),
@@ -193,7 +193,7 @@ impl Swarm {
             data_path_addr: format!("192.168.1.{}", id.trim_start_matches("node")),
             session: watch::Sender::new(None),
             session_error: watch::Sender::new(None),
-            health: crate::agent::HealthState::default(),
+            health: skep_cluster_agent::HealthState::default(),
             authority: watch::Sender::default(),
             drain: Duration::from_millis(1),
             timing: Timing::default(),
@@ -616,7 +616,10 @@ fn spoken(output: LogOutput) -> Vec<TaskLine> {
 }
 
 /// Reads the next `count` lines.
-async fn lines(stream: &mut BoxStream<'static, Result<LogOutput, crate::Error>>, count: usize) -> Vec<String> {
+async fn lines(
+    stream: &mut BoxStream<'static, Result<LogOutput, skep_cluster_model::error::Error>>,
+    count: usize,
+) -> Vec<String> {
     let mut lines = Vec::new();
     while lines.len() < count {
         let output = tokio::time::timeout(Duration::from_secs(60), stream.next()).await.unwrap().unwrap().unwrap();
@@ -695,7 +698,7 @@ async fn until_subscribed(logs: &LogBroker, enough: impl Fn(usize) -> bool) {
 pub(super) async fn silent(swarm: &Swarm, node: &str) -> tonic::Streaming<SubscriptionMessage> {
     let link = Link { node_id: node.into(), addr: swarm.addr.subscribe() };
     let mut client =
-        crate::api::log_broker_client::LogBrokerClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
+        skep_cluster_api::log_broker_client::LogBrokerClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     client.listen_subscriptions(ListenSubscriptionsRequest {}).await.unwrap().into_inner()
 }
 
@@ -758,13 +761,13 @@ async fn oversized_node_description_and_network_report_are_not_stored() {
     let link = Link { node_id: "odd".into(), addr: swarm.addr.subscribe() };
     let mut client = DispatcherClient::new(link.channel(ConnectionKind::Calls).await.unwrap());
     let much = "x".repeat(600 << 10);
-    let description = Some(crate::api::NodeDescription { hostname: much.clone(), ..Default::default() });
+    let description = Some(skep_cluster_api::NodeDescription { hostname: much.clone(), ..Default::default() });
     let refused = client.session(SessionRequest { description, ..SessionRequest::default() }).await.unwrap_err();
     assert!(refused.message().contains("bytes at most: give it fewer labels"), "{refused}");
     let mut session = client.session(SessionRequest::default()).await.unwrap().into_inner();
     let session_id = session.message().await.unwrap().unwrap().session_id;
-    let report = crate::api::NetworkReport { failures: [("n".to_owned(), much)].into(), ..Default::default() };
-    let beat = crate::api::HeartbeatRequest { session_id, network_report: Some(report), ..Default::default() };
+    let report = skep_cluster_api::NetworkReport { failures: [("n".to_owned(), much)].into(), ..Default::default() };
+    let beat = skep_cluster_api::HeartbeatRequest { session_id, network_report: Some(report), ..Default::default() };
     client.heartbeat(beat).await.unwrap();
     assert!(swarm.store.view().nodes()["odd"].network_report.is_none());
 }

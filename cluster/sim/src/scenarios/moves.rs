@@ -1,7 +1,9 @@
 //! Simulation tests of updates that change a service's networks or ports while its old tasks keep serving.
 
-use super::*;
-use crate::model::{NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateState};
+use skep_cluster_model::testing::{Fate, on_network, published, replicated};
+use skep_cluster_model::{NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateState};
+
+use crate::*;
 
 /// Three tasks on the network `a`, with the port 8080.
 fn serving(canary: u64) -> World {

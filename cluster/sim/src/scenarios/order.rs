@@ -1,7 +1,11 @@
 //! Simulation tests of service start order (dependencies).
 
-use super::*;
-use crate::model::{Dependency, DependencyCondition, Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskState};
+use skep_cluster_model::testing::{Fate, image, replicated, scale};
+use skep_cluster_model::{
+    Dependency, DependencyCondition, Mode, ReplicatedJob, RestartCondition, ServiceSpec, TaskState,
+};
+
+use crate::*;
 
 pub(super) fn after(mut spec: ServiceSpec, service: &str, condition: DependencyCondition) -> ServiceSpec {
     spec.after.push(Dependency { service: service.into(), condition: condition.into() });
@@ -99,7 +103,7 @@ fn global_job_with_paused_or_no_nodes_does_not_count_as_completed() {
         world.add_service(&format!("after-{name}"), waiting).unwrap();
     }
     world.ticks(8);
-    world.set_availability("node0", crate::model::NodeAvailability::Pause).unwrap();
+    world.set_availability("node0", skep_cluster_model::NodeAvailability::Pause).unwrap();
     world.ticks(8);
     assert_eq!((world.up("after-paused").len(), world.up("after-nowhere").len()), (0, 0));
 }
@@ -123,7 +127,7 @@ fn a_rollback_does_not_wait_for_dependencies() {
 
 #[test]
 fn services_scaled_up_from_zero_start_in_dependency_order() {
-    let mut world = World::at_level(1, 0, crate::version::LEVEL);
+    let mut world = World::at_level(1, 0, skep_cluster_model::version::LEVEL);
     world.set_fate("db", Fate::NeverReady);
     world.add_service("db", replicated(0, "db")).unwrap();
     world.add_service("web", after(replicated(0, "v1"), "db", DependencyCondition::Healthy)).unwrap();

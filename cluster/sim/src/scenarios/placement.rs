@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::*;
-use crate::model::{
+use skep_cluster_manager::orchestrator::Orchestrator;
+use skep_cluster_manager::reconciler::Reconciler;
+use skep_cluster_manager::scheduler::Scheduler;
+use skep_cluster_model::testing::{Fate, image, published, replicated, scale};
+use skep_cluster_model::{
     Affinity, Cluster, Device, Mode, NodeAvailability, Placement, PlacementStrategy, Platform, PublishMode,
     ResourceUnits, RestartCondition, RestartPolicy, ServiceSpec, Task, TaskState,
 };
-use crate::orchestrator::Orchestrator;
-use crate::reconciler::Reconciler;
-use crate::scheduler::Scheduler;
-use crate::store::{create, update};
+use skep_cluster_store::{create, update};
+
+use crate::*;
 
 fn placed(mut spec: ServiceSpec, placement: Placement) -> ServiceSpec {
     spec.task.placement = placement;
@@ -149,7 +151,7 @@ fn scheduler_avoids_node_where_tasks_keep_failing() {
 
 #[test]
 fn standalone_container_gets_requested_address_or_allocation_error() {
-    use crate::model::Attachment;
+    use skep_cluster_model::Attachment;
     let mut world = World::new(1, 0);
     world.add_network("app", false);
     world.ticks(1);
@@ -392,7 +394,7 @@ fn failed_rebalance_move_leaves_task_on_its_node() {
 #[test]
 fn stalled_rebalance_move_ends_at_progress_deadline() {
     let mut world = World::new(1, 0);
-    let update = Some(crate::model::UpdateConfig { progress_deadline_ns: 10 * SECOND, ..Default::default() });
+    let update = Some(skep_cluster_model::UpdateConfig { progress_deadline_ns: 10 * SECOND, ..Default::default() });
     world.add_service("s", ServiceSpec { update, ..replicated(2, "x") }).unwrap();
     world.ticks(5);
     world.set_fate("x", Fate::NeverReady);
@@ -488,7 +490,7 @@ fn rebalance_does_not_move_task_away_from_colocated_dependents() {
 #[test]
 fn service_rebalance_finishes_while_canary_update_awaits_promotion() {
     let mut world = World::new(1, 0);
-    let update = Some(crate::model::UpdateConfig { canary: 1, ..Default::default() });
+    let update = Some(skep_cluster_model::UpdateConfig { canary: 1, ..Default::default() });
     world.add_service("s", ServiceSpec { update, ..replicated(3, "x") }).unwrap();
     world.ticks(5);
     world.update_service("s", image("y")).unwrap();

@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use skep_common::error::LEASE_EXPIRED;
-
-use super::order::after;
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{image, replicated};
+use skep_cluster_model::{
     DependencyCondition, NodeAvailability, RestartPolicy, ServiceSpec, Task, TaskState, UpdateConfig,
     UpdateFailureAction, UpdateState,
 };
+use skep_common::error::LEASE_EXPIRED;
+
+use super::order::after;
+use crate::*;
 
 fn one_by_one(spec: ServiceSpec) -> ServiceSpec {
     ServiceSpec { update: Some(UpdateConfig { parallelism: 1, ..UpdateConfig::default() }), ..spec }
@@ -19,10 +20,13 @@ fn one_by_one(spec: ServiceSpec) -> ServiceSpec {
 fn end(world: &mut World, state: TaskState, error: &str) {
     let mut task = Task::clone(world.up("s")[0]);
     (task.status.state, task.status.err) = (state, error.to_owned());
-    let reason =
-        if error == LEASE_EXPIRED { crate::model::TaskReason::LeaseExpired } else { crate::model::TaskReason::Exited };
+    let reason = if error == LEASE_EXPIRED {
+        skep_cluster_model::TaskReason::LeaseExpired
+    } else {
+        skep_cluster_model::TaskReason::Exited
+    };
     let text = task.status.err.clone();
-    world.apply(vec![crate::store::update(task.with_error(reason, &text))]);
+    world.apply(vec![skep_cluster_store::update(task.with_error(reason, &text))]);
 }
 
 #[test]
@@ -112,7 +116,7 @@ fn completed_service_rollback_still_reports_its_cause() {
 fn an_update_waits_for_the_new_version_of_its_dependency() {
     let mut world = World::new(2, 0);
     let mut db = one_by_one(replicated(3, "db1"));
-    db.update.as_mut().unwrap().order = crate::model::UpdateOrder::StartFirst;
+    db.update.as_mut().unwrap().order = skep_cluster_model::UpdateOrder::StartFirst;
     world.add_service("db", db).unwrap();
     world.add_service("web", after(replicated(1, "v1"), "db", DependencyCondition::Healthy)).unwrap();
     world.ticks(20);

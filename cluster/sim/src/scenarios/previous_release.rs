@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use protox::prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage, Value};
-
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated};
+use skep_cluster_model::version::{LEVEL, PREVIOUS_LEVEL};
+use skep_cluster_model::{
     Dependency, DependencyCondition, Mode, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, TaskReason,
     TaskState, UpdateConfig, UpdateDetails, UpdateFailureAction, UpdateStatus,
 };
-use crate::version::{LEVEL, PREVIOUS_LEVEL};
+
+use crate::*;
 
 /// The parts of a message that its reader does not know.
 fn unknown(message: &DynamicMessage) -> Vec<String> {
@@ -27,7 +28,7 @@ fn unknown(message: &DynamicMessage) -> Vec<String> {
 
 /// The fields of the state that a manager of the previous release would stop at.
 fn unknown_to_the_previous_release(world: &World) -> Vec<String> {
-    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/previous");
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/formats/previous");
     let compiled = protox::compile(["node.proto"], [directory]).unwrap();
     let pool = DescriptorPool::from_file_descriptor_set(compiled).unwrap();
     let snapshot = pool.get_message_by_name("skep.v1.StoreSnapshot").unwrap();
@@ -64,7 +65,7 @@ fn update_details_seen(world: &mut World) -> Vec<UpdateDetails> {
     for _ in 0..60 {
         world.tick();
         if let Some(status) = world.view.services()["web"].update_status.clone() {
-            let view = crate::api::UpdateStatus { details: None, ..status.clone().into() };
+            let view = skep_cluster_api::UpdateStatus { details: None, ..status.clone().into() };
             assert_eq!(UpdateStatus::from(view), status);
             seen.push(status.details);
         }
@@ -109,7 +110,7 @@ fn details_of_an_update_are_recovered_from_its_message() {
 fn fail_task(world: &mut World, image: &str, error: &str) {
     let task = world.view.tasks().values().find(|task| task.spec.container.image == image).unwrap();
     let failed = task.with_later_state(TaskState::Failed, "failed", world.now_ns()).unwrap();
-    world.apply(vec![crate::store::update(failed.with_error(TaskReason::Unhealthy, error))]);
+    world.apply(vec![skep_cluster_store::update(failed.with_error(TaskReason::Unhealthy, error))]);
 }
 
 #[test]

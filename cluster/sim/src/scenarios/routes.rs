@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use prost::Message;
-
-use super::*;
-use crate::api::{AssignmentsMessage, TraefikConfig, assignment::Item};
-use crate::dispatcher::tables::Directory;
-use crate::model::{
+use skep_cluster_api::assignment::Item;
+use skep_cluster_api::{AssignmentsMessage, TraefikConfig};
+use skep_cluster_manager::dispatcher::tables::Directory;
+use skep_cluster_manager::routes::RouteResolver;
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated, scale};
+use skep_cluster_model::{
     Cluster, EndpointMode, ProxySpec, ServiceSpec, TaskId, UpdateConfig, UpdateFailureAction, UpdateState,
 };
-use crate::routes::RouteResolver;
+
+use crate::*;
 
 fn routed(replicas: u64, route: &str) -> ServiceSpec {
     ServiceSpec { routes: vec![route.into()], ..replicated(replicas, "x") }
@@ -166,9 +168,9 @@ fn ingress_join_failure_does_not_roll_back_earlier_service_update() {
 fn publishing_a_port_recreates_tasks_of_proxied_service_on_internal_network() {
     let mut world = World::new(2, 0);
     world.add_network("inner", false);
-    let mut network = crate::model::Network::clone(&world.view.networks()["inner"]);
+    let mut network = skep_cluster_model::Network::clone(&world.view.networks()["inner"]);
     network.spec.internal = true;
-    world.apply(vec![crate::store::update(network)]);
+    world.apply(vec![skep_cluster_store::update(network)]);
     world.ticks(2);
     world.add_service("s", on_network(routed(3, "a.localhost:80"), "inner")).unwrap();
     world.ticks(8);
@@ -233,7 +235,7 @@ fn service_with_traefik_labels_is_redeployed_only_when_proxy_can_serve_its_route
         let dynamic_options = [(format!("http.middlewares.{middleware}.compress"), "true".to_owned())].into();
         let config = TraefikConfig { dynamic_options, ..TraefikConfig::default() };
         let record = (world.view.record("") != Some(&config)).then(|| world.view.put_record("", config));
-        world.apply(record.into_iter().chain([crate::store::update(cluster)]).collect());
+        world.apply(record.into_iter().chain([skep_cluster_store::update(cluster)]).collect());
     };
     for (enabled, middleware) in [(false, "zip"), (true, "other")] {
         let mut world = started(spec.clone());

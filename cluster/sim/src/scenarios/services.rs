@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{Fate, on_network, published, replicated, scale};
+use skep_cluster_model::{
     Cluster, IpamConfig, LogDriver, Mode, Network, Node, NodeAvailability, RestartCondition, RestartPolicy, Service,
     ServiceSpec, TaskState,
 };
-use crate::store::{create, update};
+use skep_cluster_store::{create, update};
+
+use crate::*;
 
 fn global() -> ServiceSpec {
     ServiceSpec { mode: Mode::Global, ..replicated(0, "agent") }

@@ -8,21 +8,22 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use proptest::prelude::*;
 use prost::Message;
+use skep_cluster_agent::{Agent, AgentConfig, ConnectError, ManagerLink};
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{self as api, ObjectKind, RemoveNodeRequest};
+use skep_cluster_model::env::{AgentEnv, Clock, ManualClock, SystemRng};
+use skep_cluster_model::testing::{Machine, image, replicated, scale};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder};
+use skep_cluster_store::remove;
+use skep_cluster_transport::ConnectionKind;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 use tonic::transport::Channel;
 
 use super::volumes::stateful;
-use super::*;
-use crate::agent::{Agent, AgentConfig, ConnectError, ManagerLink};
-use crate::api::control_server::Control;
-use crate::api::{self, ObjectKind, RemoveNodeRequest};
-use crate::env::{AgentEnv, Clock, ManualClock, SystemRng};
-use crate::model::{NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder};
-use crate::store::remove;
-use crate::timing::Timing;
-use crate::transport::ConnectionKind;
+use crate::*;
 
 fn single(replicas: u64) -> ServiceSpec {
     let mut spec = replicated(replicas, "v0");
@@ -81,8 +82,8 @@ fn recreated_singleton_service_does_not_start_while_its_old_task_may_still_run()
         world.remove_service("s").unwrap();
         let mut spec = single(1);
         spec.annotations.name = "s".into();
-        let recreated = crate::model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
-        world.apply(vec![crate::store::create(recreated)]);
+        let recreated = skep_cluster_model::Service { id: "again".into(), spec, spec_version: 1, ..Default::default() };
+        world.apply(vec![skep_cluster_store::create(recreated)]);
         if removes_node {
             world.apply(vec![remove(ObjectKind::Node, node.as_str())]);
         }
@@ -352,7 +353,7 @@ async fn restarted_agent_without_managers_stops_only_singleton_tasks() {
         data_path_addr: "192.168.1.1".into(),
         session: watch::Sender::new(None),
         session_error: watch::Sender::new(None),
-        health: crate::agent::HealthState::default(),
+        health: skep_cluster_agent::HealthState::default(),
         authority: watch::Sender::default(),
         drain: Duration::ZERO,
         timing: Timing::default(),

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
-
-use super::volumes::separate;
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated, scale};
+use skep_cluster_model::{
     Mode, NodeAvailability, Phase, Service, ServiceSpec, Task, UpdateConfig, UpdateFailureAction, UpdateOrder,
     UpdateState,
 };
+
+use super::volumes::separate;
+use crate::*;
 
 /// The number of nodes that events affect. The other nodes have capacity for all tasks and one more.
 const FAULTY_NODE_COUNT: usize = 3;

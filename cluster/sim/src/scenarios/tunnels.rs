@@ -1,28 +1,28 @@
 //! Simulation tests of tunnels between a client at the leader and simulated hosts that echo what they receive.
 
 use futures::StreamExt;
+use skep_cluster_agent::ManagerLink;
+use skep_cluster_api::log_broker_client::LogBrokerClient;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_manager::logs::Parts;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::testing::replicated;
+use skep_cluster_model::tunnel::{SEND_QUEUE_DEPTH, Tunnel, tunnel_message};
+use skep_cluster_model::{Task, TunnelEnd, TunnelProgram};
+use skep_cluster_store::Store;
+use skep_cluster_transport::ConnectionKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::live::{Link, Swarm, silent, up};
-use super::replicated;
-use crate::agent::ManagerLink;
-use crate::api::log_broker_client::LogBrokerClient;
-use crate::api::tunnel_part::Part;
-use crate::error::Error;
-use crate::logs::Parts;
-use crate::model::{Task, TunnelEnd, TunnelProgram};
-use crate::store::Store;
-use crate::transport::ConnectionKind;
-use crate::tunnel::{SEND_QUEUE_DEPTH, Tunnel, tunnel_message};
 
 fn only_task(swarm: &Swarm) -> Task {
     let view = swarm.store.view();
     Task::clone(view.tasks().values().next().unwrap())
 }
 
-async fn ask(swarm: &Swarm, end: TunnelEnd) -> (mpsc::Sender<crate::api::TunnelPart>, Result<Parts, Error>) {
+async fn ask(swarm: &Swarm, end: TunnelEnd) -> (mpsc::Sender<skep_cluster_api::TunnelPart>, Result<Parts, Error>) {
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_DEPTH);
     let task = only_task(swarm);
     let logs = swarm.leader.as_ref().unwrap().logs.clone();

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::model::{
+use skep_cluster_model::testing::{Fate, image, on_network, published, replicated, scale};
+use skep_cluster_model::{
     Attachment, IpamConfig, Mode, Network, NetworkAttachmentSpec, Node, NodeAvailability, PublishMode,
     RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder, UpdateState,
 };
+
+use crate::*;
 
 fn with_update(mut spec: ServiceSpec, config: UpdateConfig) -> ServiceSpec {
     spec.update = Some(config);
@@ -227,7 +229,7 @@ fn rollback_that_drops_the_last_published_port_detaches_tasks_from_the_ingress_n
     world.add_network("inner", false);
     let mut inner = Network::clone(&world.view.networks()["inner"]);
     inner.spec.internal = true;
-    world.apply(vec![crate::store::update(inner)]);
+    world.apply(vec![skep_cluster_store::update(inner)]);
     let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
     let mut spec = with_update(published(replicated(3, "v1"), 8080), config);
     spec.task.networks = vec![NetworkAttachmentSpec { target: "inner".into(), ..NetworkAttachmentSpec::default() }];
@@ -252,7 +254,7 @@ fn service_rollback_does_not_restore_static_vip_that_a_container_now_uses() {
     world.add_network("app", false);
     let mut app = Network::clone(&world.view.networks()["app"]);
     app.spec.ipam = vec![IpamConfig { subnet: "10.9.0.0/24".into(), ..IpamConfig::default() }];
-    world.apply(vec![crate::store::update(app)]);
+    world.apply(vec![skep_cluster_store::update(app)]);
     world.tick();
     let config = UpdateConfig { failure_action: UpdateFailureAction::Rollback, ..one_by_one() };
     let mut spec = with_update(on_network(replicated(1, "v1"), "app"), config);
@@ -264,7 +266,7 @@ fn service_rollback_does_not_restore_static_vip_that_a_container_now_uses() {
         spec.task.networks[0].virtual_address = "10.9.0.60".into();
     };
     world.update_service("s", moved).unwrap();
-    world.apply(vec![crate::store::create(Attachment {
+    world.apply(vec![skep_cluster_store::create(Attachment {
         id: "lent".into(),
         network_id: "app".into(),
         node_id: "node0".into(),
@@ -657,7 +659,7 @@ fn rolling_update_completes_by_avoiding_a_node_whose_disk_is_read_only() {
     let faulty_node =
         world.view.tasks_of_service("s").find(|task| task.spec.container.image == "v2").unwrap().node_id.clone();
     world.change_node(&faulty_node, |node| {
-        node.set_condition(crate::model::NodeCondition::DiskError, &Node::disk_error_message("read-only"))
+        node.set_condition(skep_cluster_model::NodeCondition::DiskError, &Node::disk_error_message("read-only"))
     });
     world.brains();
     world.set_fate("v2", Fate::Runs);
@@ -666,7 +668,7 @@ fn rolling_update_completes_by_avoiding_a_node_whose_disk_is_read_only() {
     assert_eq!(update_state(&world), UpdateState::Completed);
     assert_eq!(world.up("s").iter().filter(|task| task.node_id != faulty_node).count(), 2);
     assert_eq!(world.images("all"), BTreeMap::from([("v1".into(), 1), ("v2".into(), 1)]));
-    world.change_node(&faulty_node, |node| node.set_condition(crate::model::NodeCondition::Normal, ""));
+    world.change_node(&faulty_node, |node| node.set_condition(skep_cluster_model::NodeCondition::Normal, ""));
     world.ticks(30);
     assert_eq!(world.images("all"), BTreeMap::from([("v2".into(), 2)]));
 }

@@ -1,12 +1,15 @@
 //! Tests the verdicts on services in the simulated swarm.
 
-use super::*;
-use crate::model::{
-    Dependency, PROGRESS_TIMEOUT_DEFAULT_NS, ReplicatedJob, RestartCondition, RestartPolicy, ServiceSpec, StallTimer,
-    UpdateConfig, UpdateFailureAction, UpdateOrder,
+use skep_cluster_api::{ReleaseFailure, ReleaseFailureKind, ServiceOutcome};
+use skep_cluster_manager::releases::verdict::check_with_dependencies;
+use skep_cluster_model::testing::{Fate, image, replicated};
+use skep_cluster_model::{
+    Dependency, Mode, PROGRESS_TIMEOUT_DEFAULT_NS, ReplicatedJob, RestartCondition, RestartPolicy, ServiceSpec,
+    StallTimer, TaskState, UpdateConfig, UpdateFailureAction, UpdateOrder,
 };
-use crate::sim::{Fate, SECOND, World, image, replicated};
-use crate::store::update;
+use skep_cluster_store::update;
+
+use crate::{SECOND, World};
 
 fn world_with(spec: ServiceSpec, behavior: Fate) -> World {
     let mut world = World::new(2, 1);
@@ -200,7 +203,7 @@ fn convergence_check_reports_a_waiting_service_as_stalled_only_if_its_dependency
         let mut world = World::new(1, 1);
         world.set_fate("db", behavior);
         world.add_service("db", replicated(1, "db")).unwrap();
-        let condition = crate::model::DependencyCondition::Healthy.into();
+        let condition = skep_cluster_model::DependencyCondition::Healthy.into();
         let after = vec![Dependency { service: "db".into(), condition }];
         world.add_service("web", ServiceSpec { after, ..replicated(1, "app") }).unwrap();
         assert_eq!(wait(&mut world).0, expected);
@@ -213,7 +216,7 @@ fn convergence_check_reports_a_stall_for_endless_exits_that_are_no_crash_loop() 
         let mut spec = server(1);
         spec.task.restart = Some(RestartPolicy { delay_ns: Some(delay * SECOND), ..RestartPolicy::default() });
         let mut world = world_with(spec, Fate::Completes);
-        let mut cluster = crate::model::Cluster::clone(world.view.cluster().unwrap());
+        let mut cluster = skep_cluster_model::Cluster::clone(world.view.cluster().unwrap());
         cluster.spec.task_history_limit = Some(history_limit);
         world.apply(vec![update(cluster)]);
         assert_eq!(wait(&mut world).0, ServiceOutcome::Stalled, "{delay} s, {history_limit} tasks");

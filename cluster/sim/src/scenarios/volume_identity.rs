@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::disks::Disk;
-use super::volumes::{labelled, separate, stateful};
-use super::*;
-use crate::api::{AcceptLossRequest, ObjectKind, OperationDetails, VolumeOperation, VolumeOperationKind, VolumePhase};
-use crate::data_guard::waits_for_data;
-use crate::model::{
+use skep_cluster_api::{
+    AcceptLossRequest, ObjectKind, OperationDetails, VolumeOperation, VolumeOperationKind, VolumePhase,
+};
+use skep_cluster_manager::volumes::{distrust_saved_volumes, loss};
+use skep_cluster_model::data_guard::waits_for_data;
+use skep_cluster_model::testing::{Machine, replicated, scale};
+use skep_cluster_model::{
     Cluster, Mode, Mount, NodeAvailability, RestartCondition, RestartPolicy, ServiceSpec, UpdateConfig, UpdateOrder,
 };
-use crate::store::{create, remove, update};
-use crate::volumes::{distrust_saved_volumes, loss};
+use skep_cluster_store::{create, remove, update};
+
+use super::volumes::{labelled, separate, stateful};
+use crate::disks::Disk;
+use crate::*;
 
 /// Long enough for a restart or the update of one slot.
 pub(super) const CONVERGENCE_ROUNDS: usize = 20;
@@ -152,8 +156,8 @@ fn upgrade_starts_tracking_existing_volumes_and_detects_later_disk_rollback() {
     // A swarm of 0.2.0 has stored no records of the data.
     let records = world
         .view
-        .records::<crate::api::VolumeData>()
-        .map(|(id, _)| crate::store::remove_record::<crate::api::VolumeData>(id));
+        .records::<skep_cluster_api::VolumeData>()
+        .map(|(id, _)| skep_cluster_store::remove_record::<skep_cluster_api::VolumeData>(id));
     world.apply(records.collect());
     let (snapshot, before) = (world.disk("node0").clone(), world.transactions());
     world.ticks(60);
@@ -314,7 +318,7 @@ fn moved_volume_reappearing_on_old_node_after_disk_rollback_is_reported_as_outda
     let mut world = world_with(2, stateful(1));
     let before = world.disk("node0").clone();
     switch(&mut world, VolumeOperationKind::Move, &["data"]);
-    world.apply(crate::volumes::remove_operation(&world.view, "data"));
+    world.apply(skep_cluster_manager::volumes::remove_operation(&world.view, "data"));
     reboot(&mut world, |disk| *disk = before);
     world.refresh_inventory();
     assert_eq!(["node0", "node1"].map(|node| world.is_kept(node, "data")), [true, true]);

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::*;
-use crate::api::{MountType, ObjectKind};
-use crate::model::{Cluster, DATA_LABEL, Mount, NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateOrder};
-use crate::store::{remove, update};
+use skep_cluster_api::{MountType, ObjectKind};
+use skep_cluster_model::testing::{image, replicated, scale};
+use skep_cluster_model::{
+    Cluster, DATA_LABEL, Mount, NodeAvailability, Service, ServiceSpec, UpdateConfig, UpdateOrder,
+};
+use skep_cluster_store::{remove, update};
+
+use crate::*;
 
 pub(super) fn stateful(replicas: u64) -> ServiceSpec {
     let mut mount = Mount { source: "data".into(), target: "/data".into(), ..Mount::default() };
@@ -26,8 +30,8 @@ pub(super) fn labelled(value: &str, mut spec: ServiceSpec) -> ServiceSpec {
 }
 
 /// `node update --availability drain --stop-tasks`.
-pub(super) fn stop_tasks(node: &mut crate::model::Node) {
-    (node.spec.availability, node.spec.drain_mode) = (NodeAvailability::Drain, crate::api::DrainMode::Stop);
+pub(super) fn stop_tasks(node: &mut skep_cluster_model::Node) {
+    (node.spec.availability, node.spec.drain_mode) = (NodeAvailability::Drain, skep_cluster_api::DrainMode::Stop);
 }
 
 /// The node of each slot's running task.

@@ -9,21 +9,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt};
+use skep_cluster_api::moves_client::MovesClient;
+use skep_cluster_api::moves_server::{Moves, MovesServer};
+use skep_cluster_api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::{NODE_PORT, Node, NodeId, NodeRole, NodeState};
+use skep_cluster_store::Store;
+use skep_cluster_transport::{self as transport, Caller};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::ActiveNode;
-use crate::api::moves_client::MovesClient;
-use crate::api::moves_server::{Moves, MovesServer};
-use crate::api::{ManagerPeer, TellAddressRequest, TellAddressResponse};
-use crate::error::format_error_chain;
-use crate::model::{NODE_PORT, Node, NodeId, NodeRole, NodeState};
 use crate::node::MemberAddresses;
 use crate::node::addresses::address_behind_nat;
-use crate::store::Store;
-use crate::transport;
-use crate::transport::Caller;
 
 /// Pause between attempts to announce this manager's new address, in milliseconds before the timing scale factor is applied.
 const PAUSE_MS: u64 = 1000;
@@ -158,7 +157,8 @@ fn with_updated_manager_address(
     let moved_manager = managers.iter_mut().find(|manager| Some(manager.node_id.as_str()) == id);
     let moved_manager =
         moved_manager.ok_or_else(|| Status::permission_denied("this node does not know the caller as a manager"))?;
-    transport::parse_address(addr, crate::DEFAULT_PORT).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    transport::parse_address(addr, skep_cluster_transport::DEFAULT_PORT)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     addr.clone_into(&mut moved_manager.addr);
     Ok(managers)
 }

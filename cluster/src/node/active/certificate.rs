@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use skep_cluster_api::SessionMessage;
+use skep_cluster_manager::ca;
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::{NodeAuthority, NodeRole};
+use skep_cluster_transport::ConnectionKind;
+use skep_cluster_transport::pki::{self, JoinParams, NodeKey};
+
 use super::ActiveNode;
-use crate::api::SessionMessage;
-use crate::ca::{self, JoinParams, NodeKey};
-use crate::error::format_error_chain;
-use crate::model::{NodeAuthority, NodeRole};
 use crate::node::NodeError;
-use crate::transport::ConnectionKind;
 
 /// How often to check that the certificate in use is still the right one, in milliseconds before scaling.
 const RECHECK_MS: u64 = 5000;
@@ -27,12 +29,12 @@ impl ActiveNode {
                 .files
                 .read_node_certificate_pem()
                 .map_err(|cert_error| cert_error.to_string())
-                .and_then(|pem| ca::certificate_validity_period(&pem).map_err(|cert_error| cert_error.to_string()))
+                .and_then(|pem| pki::certificate_validity_period(&pem).map_err(|cert_error| cert_error.to_string()))
             {
                 Ok(validity) => {
                     let expiry = validity.end.duration_since(UNIX_EPOCH).unwrap_or_default();
                     self.health.set_certificate_expiry(skep_common::duration::nanoseconds(expiry));
-                    (validity.start, ca::choose_renewal_time(&validity, self.config.env.random.as_ref()))
+                    (validity.start, pki::choose_renewal_time(&validity, self.config.env.random.as_ref()))
                 }
                 Err(reason) => {
                     tracing::error!(reason, "the node's certificate cannot be read");
@@ -92,10 +94,10 @@ impl ActiveNode {
         let key = NodeKey::generate()?;
         let channel = self.managers.current_manager_channel(ConnectionKind::Calls).await?;
         let (addr, timing) = (self.managers.current_addr().unwrap_or_default(), self.config.timing);
-        let response = ca::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
+        let response = pki::request_certificate(channel, &addr, &key, JoinParams::default(), timing).await;
         let issued_certificate = response.inspect_err(|_| self.managers.fail_over())?;
         let (root, clock) = (self.files.read_root_ca_pem()?, &self.config.env.clock);
-        ca::verify_issued_certificate(
+        pki::verify_issued_certificate(
             &root,
             &issued_certificate.chain_pem,
             key.key_pem.as_bytes(),
@@ -113,7 +115,7 @@ impl ActiveNode {
     pub(super) async fn self_issue_certificate_if_invalid(&self) -> Result<bool, NodeError> {
         let now = self.clock().now();
         if self.role() != NodeRole::Manager
-            || ca::certificate_validity_period(&self.files.read_node_certificate_pem()?)?.contains(&now)
+            || pki::certificate_validity_period(&self.files.read_node_certificate_pem()?)?.contains(&now)
         {
             return Ok(false);
         }
@@ -137,7 +139,11 @@ impl ActiveNode {
         let roots_changed = !roots.is_empty() && *roots != self.files.read_root_ca_pem()?;
         if roots_changed {
             // Reject new roots that do not validate this node's certificate, because nodes that trust them would reject this node.
-            crate::transport::verify_pem_chain(roots, &self.files.read_node_certificate_pem()?, self.clock().now())?;
+            skep_cluster_transport::verify_pem_chain(
+                roots,
+                &self.files.read_node_certificate_pem()?,
+                self.clock().now(),
+            )?;
             self.files.save_root_ca_pem(roots)?;
             self.reload_credentials()?;
             tracing::info!("updated the trusted root certificates to those of the swarm");
@@ -203,8 +209,8 @@ impl ActiveNode {
     pub(super) fn certificate_error(&self) -> Option<String> {
         let now = self.clock().now();
         match self.files.read_node_certificate_pem().map_err(|error| format_error_chain(&error)) {
-            Ok(pem) => match ca::certificate_validity_period(&pem) {
-                Ok(validity) => ca::validity_error(&validity, now),
+            Ok(pem) => match pki::certificate_validity_period(&pem) {
+                Ok(validity) => pki::validity_error(&validity, now),
                 Err(error) => Some(format_error_chain(&error)),
             },
             Err(error) => Some(error),

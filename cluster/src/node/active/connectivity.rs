@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use skep_cluster_api::connectivity_client::ConnectivityClient;
+use skep_cluster_api::connectivity_server::{Connectivity, ConnectivityServer};
+use skep_cluster_api::{ProbeCallerRequest, ProbeCallerResponse, ProbedNode};
+use skep_cluster_model::{DATA_PATH_PORT_DEFAULT, Node, NodeRole, NodeState};
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::{Caller, ConnectionKind};
 use tonic::{Request, Response, Status};
 
 use super::ActiveNode;
-use crate::api::connectivity_client::ConnectivityClient;
-use crate::api::connectivity_server::{Connectivity, ConnectivityServer};
-use crate::api::{ProbeCallerRequest, ProbeCallerResponse, ProbedNode};
-use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeRole, NodeState};
 use crate::node::manager::ManagerDeps;
 use crate::node::node_link::NodeDialer;
-use crate::raft::RaftNode;
-use crate::store::{Store, View};
-use crate::transport::{Caller, ConnectionKind};
 
 /// How many nodes besides the leader are probed, so that a join costs the same in a large swarm.
 const SAMPLE_SIZE: usize = 8;

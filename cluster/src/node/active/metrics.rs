@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use skep_cluster_api::{FilesystemUsage, LocalState};
+use skep_cluster_manager::control::count_service_tasks;
+use skep_cluster_manager::status::node_reports::NodeReports;
+use skep_cluster_manager::status::problems::Evaluation;
+use skep_cluster_manager::volumes::backup_health;
+use skep_cluster_model::metrics::{register_gauge, register_gauges};
+use skep_cluster_store::{Store, View};
 use skep_common::duration::SECOND_NS;
 
 use super::ActiveNode;
-use crate::api::{FilesystemUsage, LocalState};
-use crate::control::count_service_tasks;
-use crate::metrics::{register_gauge, register_gauges};
-use crate::node_reports::NodeReports;
-use crate::problems::Evaluation;
-use crate::store::{Store, View};
-use crate::volumes::backup_health;
 
 impl ActiveNode {
     /// Why the node is not fully operational; `None` if it is.
@@ -191,11 +191,13 @@ fn count_occurrences(values: impl Iterator<Item = String>) -> impl Iterator<Item
 #[cfg(test)]
 mod tests {
     use prometheus_client::encoding::text::encode;
+    use skep_cluster_api::{
+        BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase,
+    };
+    use skep_cluster_model::{Cluster, Mode, Service, Task, TaskState, TaskStatus};
+    use skep_cluster_store::create;
 
     use super::*;
-    use crate::api::{BackupPolicy, BackupTarget, OperationPurpose, StoreTransaction, VolumeOperation, VolumePhase};
-    use crate::model::{Cluster, Mode, Service, Task, TaskState, TaskStatus};
-    use crate::store::create;
 
     #[test]
     fn prometheus_label_values_are_escaped() {

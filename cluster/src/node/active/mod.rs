@@ -16,6 +16,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::join3;
+use skep_cluster_agent::{Agent, AgentConfig, HealthState};
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::dispatcher_client::DispatcherClient;
+use skep_cluster_api::{self as api, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
+use skep_cluster_manager::ca::ExternalCaClient;
+use skep_cluster_manager::images::ImageExchange;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::{error_kind_of_status, format_error_chain};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{NodeAuthority, NodeRole};
+use skep_cluster_store::raft::{RaftNode, SystemFiles};
+use skep_cluster_store::{Store, View};
+use skep_cluster_transport::{Caller, ConnectionKind, Managers, Peers, Tls};
 use skep_common::ErrorKind;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
@@ -30,19 +43,6 @@ use super::setup::bind_manager_port;
 use super::state::{NodeFiles, State, StoredManager as KnownManager};
 use super::task_group::TaskGroup;
 use super::{NodeConfig, NodeError};
-use crate::agent::{Agent, AgentConfig, HealthState};
-use crate::api::control_client::ControlClient;
-use crate::api::dispatcher_client::DispatcherClient;
-use crate::api::{self, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
-use crate::ca::ExternalCaClient;
-use crate::env::Clock;
-use crate::error::{error_kind_of_status, format_error_chain};
-use crate::executor::ExecutorError;
-use crate::images::ImageExchange;
-use crate::model::{NodeAuthority, NodeRole};
-use crate::raft::{RaftNode, SystemFiles};
-use crate::store::{Store, View};
-use crate::transport::{Caller, ConnectionKind, Managers, Peers, Tls};
 
 /// Attempts to remove the swarm's containers and networks from the host when leaving.
 const CLEAR_ATTEMPTS: u32 = 3;
@@ -260,7 +260,7 @@ impl ActiveNode {
             };
         }
         if info.error.is_empty() {
-            info.error = crate::model::Node::disk_error_message(&self.health.condition(self.clock().instant()).1);
+            info.error = skep_cluster_model::Node::disk_error_message(&self.health.condition(self.clock().instant()).1);
         }
         if info.error.is_empty() {
             info.error = get_locked_string(&self.snapshot_error);
@@ -418,7 +418,7 @@ impl ActiveNode {
                     Ok(_) => return Ok(()),
                     Err(status) => {
                         tracing::debug!(
-                            reason = crate::transport::describe_status(&status),
+                            reason = skep_cluster_transport::describe_status(&status),
                             "cannot notify this manager that the node is leaving"
                         )
                     }
@@ -429,7 +429,7 @@ impl ActiveNode {
         };
         let result = self.clock().timeout(self.config.timing.scaled_millis(3000), notify_future).await;
         match result.unwrap_or_else(|_| Err("no answer in time".into())) {
-            Ok(()) => self.clock().sleep(crate::agent::DRAIN_DEFAULT).await,
+            Ok(()) => self.clock().sleep(skep_cluster_agent::DRAIN_DEFAULT).await,
             Err(reason) => tracing::info!(reason, "left the swarm without notifying the leader"),
         }
     }
@@ -489,7 +489,9 @@ impl ActiveNode {
             match client.leave_raft(request).await {
                 // This node was demoted or removed, and has not been notified yet.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => Ok(()),
-                leave_result => leave_result.map(drop).map_err(|status| crate::transport::describe_status(&status)),
+                leave_result => {
+                    leave_result.map(drop).map_err(|status| skep_cluster_transport::describe_status(&status))
+                }
             }
         };
         // Allow time for a leader change, the removal from the voters and the removal from the members.
@@ -542,7 +544,7 @@ impl ActiveNode {
         let services = self
             .address_change_routes()
             .add_service(api::upgrade_server::UpgradeServer::from_arc(Arc::clone(self)))
-            .add_service(crate::api::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
+            .add_service(skep_cluster_api::node_volumes_server::NodeVolumesServer::from_arc(Arc::clone(self)));
         image_exchange.serve_and_report_images(&addr, services, self.session.subscribe(), stop).await;
     }
 
@@ -559,7 +561,7 @@ impl ActiveNode {
             authority: self.authority.clone(),
             session_error: self.session_error.clone(),
             health: self.health.clone(),
-            drain: crate::agent::DRAIN_DEFAULT,
+            drain: skep_cluster_agent::DRAIN_DEFAULT,
             timing: self.config.timing,
             env: self.config.env.clone(),
         };
@@ -740,7 +742,9 @@ impl ActiveNode {
     fn load_state_from_raft_files(&self) -> Result<View, NodeError> {
         let disk_encryption_key = self.files.disk_key();
         let view = match self.files.raft_dir() {
-            dir if dir.exists() => crate::raft::load_view_from_raft_files(&dir, disk_encryption_key.clone())?,
+            dir if dir.exists() => {
+                skep_cluster_store::raft::load_view_from_raft_files(&dir, disk_encryption_key.clone())?
+            }
             _ => View::default(),
         };
         if view.cluster().is_some() {

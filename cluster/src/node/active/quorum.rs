@@ -1,12 +1,12 @@
 //! Reports which managers are reachable and how current each one's Raft log is, for recovery from a lost quorum.
 
 use futures::future::join_all;
+use skep_cluster_api::raft_membership_client::RaftMembershipClient;
+use skep_cluster_api::{ManagerPeer, ManagerPosition, PositionRequest, PositionResponse};
+use skep_cluster_model::{Node, NodeRole};
+use skep_cluster_transport::{REFUSED_PREFIX, describe_status, refusal_reason};
 
 use super::ActiveNode;
-use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::api::{ManagerPeer, ManagerPosition, PositionRequest, PositionResponse};
-use crate::model::{Node, NodeRole};
-use crate::transport::{REFUSED_PREFIX, describe_status, refusal_reason};
 
 impl ActiveNode {
     /// Queries every manager's Raft log position, this one first. `None` if this node is a worker.

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_model::liveness;
+use skep_cluster_store::raft::RaftNode;
+
 use super::ActiveNode;
-use crate::liveness;
-use crate::raft::RaftNode;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -3,18 +3,19 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 
+use skep_cluster_api::{InitRequest, InitResponse, StoreTransaction};
+use skep_cluster_manager::ca;
+use skep_cluster_manager::volumes::role::separate_writer;
+use skep_cluster_model::error::format_error_chain;
+use skep_cluster_model::{Cluster, NodeAvailability, NodeRole};
+use skep_cluster_store::{View, create, update};
+use skep_cluster_transport::pki;
 use skep_common::ErrorKind;
 
 use super::{ActiveNode, KnownManager, get_locked_string, set_locked_string};
-use crate::api::{InitRequest, InitResponse, StoreTransaction};
-use crate::ca;
-use crate::error::format_error_chain;
-use crate::model::{Cluster, NodeAvailability, NodeRole};
 use crate::node::addresses::{self, AddressChange};
 use crate::node::setup::{Addresses, bind_manager_port, parse_addresses};
 use crate::node::{NodeError, bootstrap};
-use crate::store::{View, create, update};
-use crate::volumes::role::separate_writer;
 
 /// Poll interval for the host's addresses, in milliseconds before scaling.
 const ADDRESS_POLL_MS: u64 = 3000;
@@ -67,7 +68,7 @@ impl ActiveNode {
             ));
         };
         if request.spec.as_ref().is_some_and(|spec| spec.autolock) && !cluster.spec.autolock {
-            (cluster.spec.autolock, cluster.unlock_key) = (true, ca::UnlockKey::generate().to_string());
+            (cluster.spec.autolock, cluster.unlock_key) = (true, pki::UnlockKey::generate().to_string());
             cluster.unlock_version += 1;
         }
         let mut backup_writer_update = None;
@@ -76,7 +77,7 @@ impl ActiveNode {
         }
         let (mut actions, local_node) = (vec![update(cluster)], self.identity());
         actions.extend(backup_writer_update);
-        actions.extend(view.pause_alert_targets(crate::store::alerts::is_heartbeat));
+        actions.extend(view.pause_alert_targets(skep_cluster_store::alerts::is_heartbeat));
         if !view.nodes().contains_key(&local_node.node_id) {
             actions.push(create(ca::new_node(&local_node, NodeAvailability::Active)));
         }

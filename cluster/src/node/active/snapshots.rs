@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use skep_cluster_model::NodeRole;
+use skep_cluster_model::error::format_error_chain;
+
 use super::{ActiveNode, get_locked_string, set_locked_string};
-use crate::error::format_error_chain;
-use crate::model::NodeRole;
 use crate::node::NodeError;
 
 /// The poll interval, in milliseconds before scaling.

@@ -8,21 +8,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt};
+use skep_cluster_api::upgrade_server::Upgrade;
+use skep_cluster_api::{
+    BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
+    RestartAgentResponse,
+};
+use skep_cluster_model::NodeRole;
+use skep_cluster_model::executor::{ExecutorError, Rollback, Upgrader};
+use skep_cluster_store::Store;
+use skep_cluster_transport::{self as transport, Caller};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::ActiveNode;
-use crate::api::upgrade_server::Upgrade;
-use crate::api::{
-    BinaryChunk, BinaryStatus, GetBinaryRequest, InstallBinaryResponse, ManagerPeer, RestartAgentRequest,
-    RestartAgentResponse,
-};
-use crate::executor::{ExecutorError, Rollback, Upgrader};
-use crate::model::NodeRole;
 use crate::node::node_link::NodeDialer;
-use crate::store::Store;
-use crate::transport;
-use crate::transport::Caller;
 
 impl ActiveNode {
     /// Connects this manager to the node port of the node with this id.
@@ -65,7 +64,7 @@ impl Upgrade for ActiveNode {
         let status = upgrader.status().await.map_err(executor_error_to_status)?;
         let mut response = Response::new(BinaryStatus { is_connected: self.session.borrow().is_some(), ..status });
         rollback_status.write_to(response.metadata_mut());
-        response.metadata_mut().insert(crate::executor::AGENT_PID_KEY, std::process::id().into());
+        response.metadata_mut().insert(skep_cluster_model::executor::AGENT_PID_KEY, std::process::id().into());
         Ok(response)
     }
 
@@ -91,7 +90,8 @@ impl Upgrade for ActiveNode {
     ) -> Result<Response<RestartAgentResponse>, Status> {
         let upgrader = self.authorize_upgrade_request(&request)?;
         let limit = request.metadata().get(Rollback::LIMIT_KEY).and_then(|limit| limit.to_str().ok()?.parse().ok());
-        let limit = limit.ok_or_else(|| crate::version::refusal("the command `skep swarm upgrade` is of"))?;
+        let limit =
+            limit.ok_or_else(|| skep_cluster_model::version::refusal("the command `skep swarm upgrade` is of"))?;
         upgrader.restart(Duration::from_millis(limit)).await.map_err(executor_error_to_status)?;
         tracing::info!("restarting the agent for an upgrade");
         Ok(Response::new(RestartAgentResponse {}))

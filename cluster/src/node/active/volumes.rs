@@ -8,18 +8,20 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use futures::{FutureExt, future};
+use skep_cluster_api::node_volumes_client::NodeVolumesClient;
+use skep_cluster_api::node_volumes_server::NodeVolumes;
+use skep_cluster_api::{
+    MaintenanceMessage, ReportVolumesRequest, TransferChunk, VolumeReport, VolumeStep, VolumeStepEvent,
+    VolumeStepResult,
+};
+use skep_cluster_model::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
+use skep_cluster_transport::{Peer, describe_status};
 use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::ActiveNode;
-use crate::api::node_volumes_client::NodeVolumesClient;
-use crate::api::node_volumes_server::NodeVolumes;
-use crate::api::{MaintenanceMessage, TransferChunk, VolumeStep, VolumeStepEvent, VolumeStepResult};
-use crate::api::{ReportVolumesRequest, VolumeReport};
-use crate::executor::{Duplex, ExecutorError, VolumeHost, VolumeSource};
 use crate::node::node_link::NodeDialer;
-use crate::transport::{Peer, describe_status};
 
 /// The size of one chunk of volume data sent between nodes. It is chosen so that a chunk and its message header fit into a single HTTP/2
 /// frame.

@@ -5,10 +5,10 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use skep_cluster_model::error::Error;
+use skep_cluster_transport::pki::UnlockKey;
 use skep_common::ErrorKind;
 
-use crate::Error;
-use crate::ca::UnlockKey;
 use crate::raft::DiskKey;
 
 const HEADER: &str = "skep locked snapshot key 1\n";

@@ -7,9 +7,6 @@
 mod key_file;
 mod upgrade;
 
-pub use key_file::{decode_key, is_key_locked};
-pub use upgrade::UpgradeSnapshots;
-
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -17,12 +14,14 @@ use std::path::Path;
 use prost::Message;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use skep_cluster_api::StoreSnapshot;
+use skep_cluster_model::error::Error;
 use skep_common::ErrorKind;
 
-use crate::Error;
-use crate::api::StoreSnapshot;
+use crate::View;
 use crate::raft::DiskKey;
-use crate::store::View;
+pub use key_file::{decode_key, is_key_locked};
+pub use upgrade::UpgradeSnapshots;
 
 const MAGIC: &[u8; 8] = b"SKEPSNP1";
 
@@ -75,7 +74,7 @@ pub fn new_key() -> Vec<u8> {
 ///
 /// # Errors
 /// If the key is invalid.
-pub(crate) fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8>, Error> {
+pub fn encode_encrypted_snapshot(view: &View, key_bytes: &[u8], now_ns: i64) -> Result<Vec<u8>, Error> {
     let mut description = Description {
         cluster_id: view.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         version: view.version(),
@@ -143,7 +142,7 @@ pub fn describe(file: &[u8], key: Option<&[u8]>) -> Result<Description, Error> {
 ///
 /// # Errors
 /// The same errors as [`describe`].
-pub(crate) fn decrypt_snapshot(file_bytes: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
+pub fn decrypt_snapshot(file_bytes: &[u8], key_bytes: &[u8]) -> Result<View, Error> {
     let (_, ciphertext) = split_and_verify(file_bytes)?;
     let plaintext = parse_snapshot_key(key_bytes)?.decrypt(MAGIC, ciphertext);
     let plaintext = plaintext.map_err(|_| {
@@ -156,10 +155,11 @@ pub(crate) fn decrypt_snapshot(file_bytes: &[u8], key_bytes: &[u8]) -> Result<Vi
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::StoreTransaction;
+    use skep_cluster_model::{Cluster, Service};
+
     use super::*;
-    use crate::api::StoreTransaction;
-    use crate::model::{Cluster, Service};
-    use crate::store::create;
+    use crate::create;
 
     fn state() -> View {
         let mut view = View::default();
@@ -172,7 +172,7 @@ mod tests {
     /// Users keep snapshot files across releases. `SKEP_GOLDEN=write` creates the golden file if it is missing.
     #[test]
     fn swarm_snapshot_from_earlier_release_is_readable() {
-        let (path, key) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/saved"), [7; 32]);
+        let (path, key) = (concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/formats/saved"), [7; 32]);
         if std::env::var("SKEP_GOLDEN").is_ok_and(|mode| mode == "write") && !Path::new(path).exists() {
             std::fs::write(path, encode_encrypted_snapshot(&state(), &key, 5).unwrap()).unwrap();
         }

@@ -10,13 +10,12 @@ use std::{fs, io};
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use skep_cluster_model::error::{Error, format_error_chain};
+use skep_cluster_transport::pki::UnlockKey;
 use skep_common::ErrorKind;
 use skep_common::files::{self, Durability, FileError};
 
 use super::{describe, key_file};
-use crate::Error;
-use crate::ca::UnlockKey;
-use crate::error::format_error_chain;
 
 const NAME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// How many of the latest snapshots are kept.
@@ -70,7 +69,7 @@ impl UpgradeSnapshots {
 
     /// Re-encrypts the key files for exactly the unlock keys in `new_keys`. A file that neither `old_keys` nor `new_keys` decrypts is left
     /// unchanged. If one file fails, the others are still processed.
-    pub(crate) fn encrypt_keys(&self, old_keys: &[UnlockKey], new_keys: &[UnlockKey]) -> Result<(), Error> {
+    pub fn encrypt_keys(&self, old_keys: &[UnlockKey], new_keys: &[UnlockKey]) -> Result<(), Error> {
         let all_keys = [old_keys, new_keys].concat();
         self.for_each(|snapshot_time| {
             let path = self.key_path(snapshot_time);
@@ -174,8 +173,8 @@ mod tests {
     use skep_common::duration::SECOND_NS;
 
     use super::*;
+    use crate::View;
     use crate::backup::{decode_key, encode_encrypted_snapshot};
-    use crate::store::View;
 
     const KEY: [u8; 32] = [7; 32];
 

@@ -1,19 +1,19 @@
 //! Tests that the details of objects survive in each form in which a release has stored or sent them.
 
-use crate::api::{self, DataExpectation, Object, StoreAction, StoreSnapshot, StoreTransaction, object};
-use crate::data_guard;
-use crate::model::{Cluster, Node, NodeCondition, Task, TaskCause, TaskReason, TaskState};
-use crate::store::{View, create, downgrade_for_managers};
-use crate::version::{LEVEL, PREVIOUS_LEVEL};
+use skep_cluster_api::{self as api, DataExpectation, Object, StoreAction, StoreSnapshot, StoreTransaction, object};
+use skep_cluster_model::version::{LEVEL, PREVIOUS_LEVEL};
+use skep_cluster_model::{Cluster, Node, NodeCondition, Task, TaskCause, TaskReason, TaskState, data_guard};
+
+use crate::{View, create, downgrade_for_managers};
 
 /// The labels of [`waiting_task`] up to 0.3.0.
-pub(crate) const RELEASED_LABELS: [(&str, &str); 3] = [
+const RELEASED_LABELS: [(&str, &str); 3] = [
     ("skep.data/data", "GAE="),
     ("skep.reason/err", "e8b7be43:data-unavailable:data"),
     ("skep.reason/for", "71beeff9:dependency-failed:"),
 ];
 
-pub(crate) fn waiting_task() -> Task {
+fn waiting_task() -> Task {
     let mut task = Task { id: "t".into(), ..Task::default() };
     task.status.state = TaskState::Preparing;
     let expectation = DataExpectation { is_superseded: true, ..DataExpectation::default() };
@@ -103,4 +103,10 @@ fn task_error_texts_of_0_2_0_map_to_task_reasons() {
         let task = Task::from(api::Task { status: Some(status), ..api::Task::default() });
         assert_eq!(task.reason().map(TaskReason::name), Some(name));
     }
+}
+
+#[test]
+fn task_for_an_agent_has_the_labels_of_0_3_0() {
+    let labels = api::Task::from(waiting_task()).annotations.unwrap().labels;
+    assert_eq!(Vec::from_iter(labels.iter().map(|(key, value)| (&**key, &**value))), RELEASED_LABELS);
 }

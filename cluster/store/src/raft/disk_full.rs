@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use skep_cluster_model::env::Clock;
 use tokio_util::sync::CancellationToken;
 
 use super::files::FileSystem;
-use crate::env::Clock;
 
 /// Retry interval while the disk is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -165,8 +165,9 @@ pub(super) fn is_disk_full(error: &io::Error) -> bool {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use skep_cluster_model::env::ManualClock;
+
     use super::*;
-    use crate::env::ManualClock;
     use crate::raft::files::SystemFiles;
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! A leader whose disk is full transfers its leadership, since it could not even replace a failed task.
 
 use super::node::{Member, RaftNode};
-use crate::store::Store;
+use crate::Store;
 
 /// How often the Raft leader checks whether its disk is full. Like `RETRY_INTERVAL_MS`, it is in milliseconds, before `scaled_millis` is
 /// applied.

@@ -1,13 +1,13 @@
 //! Tests of the Raft log under I/O errors, a full disk and power loss.
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId};
+use skep_cluster_model::env::{AgentEnv, Random, SeededRng};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::env::{AgentEnv, Random, SeededRng};
 use crate::raft::types::Transaction;
-use crate::sim::managers::{Disk as SimulatedDisk, DiskFault};
+use crate::testing::disk::{Disk as SimulatedDisk, DiskFault};
 
 /// A simulated host's log, and the entries that it must recover.
 struct Machine {

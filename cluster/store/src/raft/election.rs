@@ -15,14 +15,14 @@ use openraft::error::Fatal;
 use openraft::network::RaftNetworkFactory;
 use openraft::{LogId, Membership, Raft, RaftMetrics, ServerState};
 use serde::{Deserialize, Serialize};
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::timing::Timing;
 use tokio::sync::watch;
 
 use super::log::Log;
 use super::network::{Network, PreVoteResponse};
 use super::node::Leadership;
 use super::types::{Node, RaftId, TypeConfig};
-use crate::env::{AgentEnv, Clock};
-use crate::timing::Timing;
 
 /// What a [`PreVote`] reveals about another member, even with one-way connectivity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,7 +11,7 @@ pub(super) const ENCRYPTION_OVERHEAD: usize = NONCE_LEN + 16;
 
 /// Why encryption or decryption failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum EncryptionError {
+pub enum EncryptionError {
     /// A key does not have 32 bytes.
     #[error("the key of the raft log is damaged")]
     Key,
@@ -22,7 +22,7 @@ pub(crate) enum EncryptionError {
 
 /// The keys for a node's files: the newest encrypts, and any of them decrypts. There is more than one only while the
 /// files are being re-encrypted.
-pub(crate) struct DiskKey {
+pub struct DiskKey {
     ring: RwLock<KeyRing>,
 }
 
@@ -52,7 +52,7 @@ impl std::fmt::Debug for DiskKey {
 
 impl DiskKey {
     /// Random bytes for a new key.
-    pub(crate) fn generate() -> [u8; KEY_BYTES] {
+    pub fn generate() -> [u8; KEY_BYTES] {
         let mut bytes = [0; KEY_BYTES];
         rand::rng().fill_bytes(&mut bytes);
         bytes
@@ -62,7 +62,7 @@ impl DiskKey {
     ///
     /// # Errors
     /// If the length is not a positive multiple of the key size.
-    pub(crate) fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
+    pub fn new(bytes: &[u8]) -> Result<Self, EncryptionError> {
         Ok(Self { ring: RwLock::new(KeyRing::new(bytes)?) })
     }
 
@@ -71,17 +71,17 @@ impl DiskKey {
     }
 
     /// The serialized keys, as accepted by [`DiskKey::new`].
-    pub(crate) fn bytes(&self) -> Vec<u8> {
+    pub fn bytes(&self) -> Vec<u8> {
         self.read_key_ring().bytes.clone()
     }
 
     /// Returns the raw bytes of the newest encryption key, which are the first `KEY_BYTES` bytes of [`DiskKey::bytes`].
-    pub(crate) fn newest_key_bytes(&self) -> Vec<u8> {
+    pub fn newest_key_bytes(&self) -> Vec<u8> {
         self.read_key_ring().bytes[..KEY_BYTES].to_vec()
     }
 
     /// Whether some files may still be encrypted with an older key.
-    pub(crate) fn has_older_keys(&self) -> bool {
+    pub fn has_older_keys(&self) -> bool {
         self.read_key_ring().keys.len() > 1
     }
 
@@ -89,7 +89,7 @@ impl DiskKey {
     ///
     /// # Errors
     /// The same errors as [`DiskKey::new`]; the keys then stay unchanged.
-    pub(crate) fn replace_keys(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
+    pub fn replace_keys(&self, bytes: &[u8]) -> Result<(), EncryptionError> {
         let ring = KeyRing::new(bytes)?;
         *self.ring.write().unwrap_or_else(PoisonError::into_inner) = ring;
         Ok(())
@@ -99,7 +99,7 @@ impl DiskKey {
     ///
     /// # Errors
     /// If the data is too long to encrypt.
-    pub(crate) fn encrypt(&self, associated_data: &[u8], mut plaintext: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
+    pub fn encrypt(&self, associated_data: &[u8], mut plaintext: Vec<u8>) -> Result<Vec<u8>, EncryptionError> {
         let mut nonce = [0; NONCE_LEN];
         rand::rng().fill_bytes(&mut nonce);
         self.read_key_ring().keys[0]
@@ -114,7 +114,7 @@ impl DiskKey {
     ///
     /// # Errors
     /// If `ciphertext` was not encrypted with these keys and this `associated_data`, or has been modified.
-    pub(crate) fn decrypt(&self, associated_data: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+    pub fn decrypt(&self, associated_data: &[u8], ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         let (nonce, body) = ciphertext.split_at_checked(NONCE_LEN).ok_or(EncryptionError::Open)?;
         self.read_key_ring()
             .keys

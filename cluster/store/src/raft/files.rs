@@ -8,14 +8,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use skep_cluster_model::env::{Work, spawn_with_result_channel};
 use skep_common::files::{self, Durability, FileError};
 
 use super::RaftError;
 use super::thread::WorkerThread;
-use crate::env::{Work, spawn_with_result_channel};
 
 /// File operations. All of them block, except [`FileSystem::begin`].
-pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
+pub trait FileSystem: Debug + Send + Sync + 'static {
     /// Runs `blocking_job` outside the async threads, to completion even if the caller stops waiting.
     fn begin(&self, blocking_job: Work);
 
@@ -81,7 +81,7 @@ pub(crate) trait FileSystem: Debug + Send + Sync + 'static {
 }
 
 /// A file that is written to in place.
-pub(crate) trait OpenFile: Debug + Send + Sync {
+pub trait OpenFile: Debug + Send + Sync {
     /// Returns the file's length.
     ///
     /// # Errors
@@ -115,7 +115,7 @@ pub(crate) trait OpenFile: Debug + Send + Sync {
 
 /// The host's real file system.
 #[derive(Debug, Default)]
-pub(crate) struct SystemFiles {
+pub struct SystemFiles {
     thread: OnceLock<Option<WorkerThread>>,
 }
 

@@ -19,17 +19,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogId, LogState, RaftLogReader, StorageError, StorageIOError, Vote};
 use prost::Message;
+use skep_cluster_api::{LogPosition, StoreTransaction};
+use skep_cluster_model::env::spawn_with_result_channel;
 use tokio::sync::{oneshot, watch};
 
 use super::disk::{self, LogFile};
 use super::disk_full::DiskSpace;
-use super::files;
 use super::record::{LogEntry, Record};
 use super::snapshot::SnapshotFile;
-use super::{DiskKey, RaftError, RaftId, TypeConfig};
-use crate::api::{LogPosition, StoreTransaction};
-use crate::env::spawn_with_result_channel;
-use crate::store::View;
+use super::{DiskKey, RaftError, RaftId, TypeConfig, files};
+use crate::View;
 
 /// Maximum entry bytes per record, before encoding, when the log is rewritten.
 const REWRITE_BYTES_MAX: usize = 16 << 20;
@@ -519,7 +518,10 @@ impl RaftLogStorage<TypeConfig> for Log {
             let log = self.clone();
             self.disk_space.files().begin(Box::new(move || {
                 if let Err(error) = log.compact() {
-                    tracing::warn!(error = crate::error::format_error_chain(&error), "cannot compact the raft log");
+                    tracing::warn!(
+                        error = skep_cluster_model::error::format_error_chain(&error),
+                        "cannot compact the raft log"
+                    );
                 }
             }));
         }

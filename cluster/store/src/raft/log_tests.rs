@@ -4,9 +4,9 @@
 use futures::FutureExt;
 use openraft::storage::RaftLogStorageExt;
 use openraft::{CommittedLeaderId, Entry, EntryPayload};
+use skep_cluster_model::env::AgentEnv;
 
 use super::*;
-use crate::env::AgentEnv;
 use crate::raft::SystemFiles;
 use crate::raft::record::FRAME_HEADER_BYTES;
 use crate::raft::types::Transaction;
@@ -59,8 +59,8 @@ async fn written(path: &Path, count: u64) -> usize {
 async fn uncommitted_raft_entries_are_replayed_onto_a_store_view() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(&directory.path().join("log")).unwrap();
-    let task = crate::model::Task { id: "t".into(), ..Default::default() };
-    let transaction = StoreTransaction { actions: vec![crate::store::create(task)], ..Default::default() };
+    let task = skep_cluster_model::Task { id: "t".into(), ..Default::default() };
+    let transaction = StoreTransaction { actions: vec![crate::create(task)], ..Default::default() };
     let payload = EntryPayload::Normal(Transaction(transaction.encode_to_vec().into()));
     log.write_and_publish_record(Record::Append(vec![entry(0), Entry { payload, ..entry(1) }])).await.unwrap();
     let mut view = View::default();

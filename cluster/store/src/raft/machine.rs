@@ -10,15 +10,14 @@ use openraft::{
     StoredMembership,
 };
 use prost::Message;
+use skep_cluster_api::StoreTransaction;
+use skep_cluster_model::env::{Random, SystemRng};
 use tokio::sync::watch;
 
 use super::disk_full::DiskSpace;
-use super::files;
 use super::snapshot::{SnapshotFile, StoredSnapshot};
-use super::{Node, Outcome, RaftError, RaftId, TypeConfig};
-use crate::api::StoreTransaction;
-use crate::env::{Random, SystemRng};
-use crate::store::{ApplyError, View};
+use super::{Node, Outcome, RaftError, RaftId, TypeConfig, files};
+use crate::{ApplyError, View};
 
 type Failure = StorageError<RaftId>;
 
@@ -115,13 +114,13 @@ impl StateMachine {
     "the other managers' state has parts that this release of skep does not know: upgrade skep on this node, which has \
      applied nothing of them"
 )]
-pub(crate) struct UnknownFieldsError;
+pub struct UnknownFieldsError;
 
 /// Decodes a message, rejecting unknown fields.
 ///
 /// # Errors
 /// If the message is malformed or has fields unknown to this release.
-pub(crate) fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
+pub fn decode_rejecting_unknown_fields<M: Message + Default>(bytes: &[u8]) -> Result<M, UnknownFieldsError> {
     let message = M::decode(bytes).map_err(|_| UnknownFieldsError)?;
     // Re-encoding drops unknown fields, which changes the length.
     if message.encoded_len() == bytes.len() { Ok(message) } else { Err(UnknownFieldsError) }
@@ -296,14 +295,14 @@ fn snapshot_write_error(stored: &StoredSnapshot, error: &std::io::Error) -> Stor
 #[cfg(test)]
 mod tests {
     use openraft::testing::{StoreBuilder, Suite};
+    use skep_cluster_api::{StoreAction, store_action};
+    use skep_cluster_model::env::AgentEnv;
 
     use super::*;
-    use crate::api::{StoreAction, store_action};
-    use crate::env::AgentEnv;
+    use crate::create;
     use crate::raft::log::Log;
     use crate::raft::types::Transaction;
     use crate::raft::{DiskKey, SystemFiles};
-    use crate::store::create;
 
     struct OnDisk;
 
@@ -326,14 +325,14 @@ mod tests {
             log_id: LogId::new(openraft::CommittedLeaderId::new(1, 1), 1),
             payload: EntryPayload::Normal(Transaction(bytes.into())),
         };
-        let task = crate::model::Task { id: "t".into(), ..Default::default() };
+        let task = skep_cluster_model::Task { id: "t".into(), ..Default::default() };
         let supported = StoreTransaction { actions: vec![create(task)], time_ns: 5, ..Default::default() };
         assert_eq!(apply_entry(&mut View::default(), &entry(supported.encode_to_vec())).unwrap().refused, None);
         // A field number from a future release.
         let mut newer = supported.encode_to_vec();
         prost::encoding::string::encode(900, &"later".to_owned(), &mut newer);
         // The removal of an object whose kind is from a future release.
-        let removal = crate::api::ObjectRef { kind: 900, id: "x".into() };
+        let removal = skep_cluster_api::ObjectRef { kind: 900, id: "x".into() };
         let removal = StoreAction { action: Some(store_action::Action::Remove(removal)) };
         let of_a_later_kind = StoreTransaction { actions: vec![removal], ..Default::default() }.encode_to_vec();
         for bytes in [newer, of_a_later_kind, b"\xff".to_vec()] {

@@ -6,30 +6,30 @@ use std::sync::Arc;
 
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError as CoreError};
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::raft_membership_client::RaftMembershipClient;
+use skep_cluster_api::raft_membership_server::RaftMembership;
+use skep_cluster_api::{
+    GetRootCaRequest, JoinRaftRequest, JoinRaftResponse, LeaveRaftRequest, LeaveRaftResponse, PositionRequest,
+    PositionResponse, RaftMember, ReachRequest, ReachResponse, StoreAction, TakeOverRequest, TakeOverResponse,
+};
+use skep_cluster_model::version::{self, LEVEL};
+use skep_cluster_model::{self as model, ManagerStatus, NodeRole};
+use skep_cluster_transport::Caller;
 use skep_common::ErrorKind;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use super::node::{Member, RaftNode};
 use super::types::{Node, RaftId, TypeConfig};
-use crate::api::ca_client::CaClient;
-use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::api::raft_membership_server::RaftMembership;
-use crate::api::{
-    GetRootCaRequest, JoinRaftRequest, JoinRaftResponse, LeaveRaftRequest, LeaveRaftResponse, PositionRequest,
-    PositionResponse, RaftMember, ReachRequest, ReachResponse, StoreAction, TakeOverRequest, TakeOverResponse,
-};
-use crate::model::{self, ManagerStatus, NodeRole};
-use crate::store::{ProposeError, Store, update};
-use crate::transport::Caller;
-use crate::version::{self, LEVEL};
+use crate::{ProposeError, Store, update};
 
 /// How many removed Raft IDs are remembered.
 const REMOVED_MAX: usize = 1000;
 
 /// Why the membership was not changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MembershipError {
+pub enum MembershipError {
     /// This member is not the leader.
     #[error("this manager is not the leader")]
     NotLeader,
@@ -95,7 +95,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If the member cannot be added. The change may have been partly applied.
-    pub(crate) async fn add_member(&self, raft_id: RaftId, node: Node) -> Result<(), MembershipError> {
+    pub async fn add_member(&self, raft_id: RaftId, node: Node) -> Result<(), MembershipError> {
         self.add_member_with_schema_version(raft_id, node, LEVEL).await
     }
 
@@ -149,7 +149,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If a member cannot be removed. The change may have been partly applied.
-    pub(crate) async fn remove_node(&self, node_id: &str) -> Result<(), MembershipError> {
+    pub async fn remove_node(&self, node_id: &str) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         for member in self.members().into_iter().filter(|member| member.node_id == node_id) {
             self.remove_raft_member(member.raft_id).await?;
@@ -161,7 +161,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If the pending membership change could not be completed.
-    pub(crate) async fn finish_joint_config(&self) -> Result<(), MembershipError> {
+    pub async fn finish_joint_config(&self) -> Result<(), MembershipError> {
         let is_joint = self.raft.metrics().borrow().membership_config.membership().get_joint_config().len() > 1;
         if is_joint {
             let _one_at_a_time = self.changing.lock().await;
@@ -175,7 +175,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If the new schema level could not be committed.
-    pub(crate) async fn raise_schema_version(&self) -> Result<(), MembershipError> {
+    pub async fn raise_schema_version(&self) -> Result<(), MembershipError> {
         let _one_at_a_time = self.changing.lock().await;
         let schema_version_of = |id| match id == self.id {
             true => LEVEL,
@@ -196,7 +196,7 @@ impl RaftNode {
     }
 
     /// Raises the schema version once the last manager has been upgraded. Runs until `stop`.
-    pub(crate) async fn run_schema_version_upgrade(&self, stop: &CancellationToken) {
+    pub async fn run_schema_version_upgrade(&self, stop: &CancellationToken) {
         while self.level() < LEVEL {
             // Cancel safe: both arms only wait.
             tokio::select! {
@@ -205,7 +205,7 @@ impl RaftNode {
             }
             if let Err(error) = self.raise_schema_version().await {
                 tracing::warn!(
-                    error = crate::error::format_error_chain(&error),
+                    error = skep_cluster_model::error::format_error_chain(&error),
                     "cannot raise the swarm's schema level"
                 );
             }
@@ -217,7 +217,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If no voter can take over, or the transfer times out.
-    pub(crate) async fn transfer_leadership(&self) -> Result<(), MembershipError> {
+    pub async fn transfer_leadership(&self) -> Result<(), MembershipError> {
         // Wait until all log entries are committed before transferring leadership. A successor that lacks entries would get no votes, and
         // this leader's lease does not expire while it is still replicating entries.
         let (last_index, metrics_waiter) =
@@ -339,7 +339,7 @@ impl RaftNode {
             Ok(_) => Ok(()),
             Err(status) => {
                 self.settings.peers.drop_connections_to(addr);
-                Err(unreachable_error(crate::transport::describe_status(&status)))
+                Err(unreachable_error(skep_cluster_transport::describe_status(&status)))
             }
         }
     }
@@ -378,7 +378,7 @@ impl RaftNode {
             Ok(response) => Ok(response.into_inner().newest.is_some()),
             // The peer has state in which this leader is not a manager.
             Err(status) if status.code() == Code::PermissionDenied => Ok(true),
-            Err(status) => Err(unreachable_error(crate::transport::describe_status(&status))),
+            Err(status) => Err(unreachable_error(skep_cluster_transport::describe_status(&status))),
         }
     }
 
@@ -427,7 +427,7 @@ impl RaftNode {
 
     async fn propose_with_retry(
         &self,
-        plan_action: impl Fn(&crate::store::View) -> Option<StoreAction>,
+        plan_action: impl Fn(&crate::View) -> Option<StoreAction>,
     ) -> Result<(), MembershipError> {
         loop {
             let Some(action) = plan_action(&self.view()) else { return Ok(()) };
@@ -441,13 +441,13 @@ impl RaftNode {
 }
 
 /// The `RaftMembership` gRPC service.
-pub(crate) struct MembershipService {
+pub struct MembershipService {
     raft: Arc<RaftNode>,
 }
 
 impl MembershipService {
     /// Creates the service for the cluster that `raft` belongs to.
-    pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
+    pub fn new(raft: Arc<RaftNode>) -> Self {
         Self { raft }
     }
 }
@@ -455,10 +455,10 @@ impl MembershipService {
 fn to_grpc_status(error: &MembershipError) -> Status {
     match error {
         MembershipError::NotLeader | MembershipError::Timeout(_) | MembershipError::Store(_) => {
-            crate::error::status_with_kind(
+            skep_cluster_model::error::status_with_kind(
                 Code::Unavailable,
                 ErrorKind::NoQuorum,
-                crate::error::format_error_chain(error),
+                skep_cluster_model::error::format_error_chain(error),
             )
         }
         MembershipError::Removed => Status::aborted(error.to_string()),

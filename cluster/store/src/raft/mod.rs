@@ -1,5 +1,5 @@
 //! Raft consensus between managers: the adapters that let openraft store its log on disk, apply it to the store's view,
-//! and reach the other managers. The state machine is [`crate::store::View::apply_transaction`] and nothing else.
+//! and reach the other managers. The state machine is [`crate::View::apply_transaction`] and nothing else.
 //!
 //! On disk, in `ROOT/swarm/raft/`, encrypted with a key that only this node has: `log` (votes and entries, appended),
 //! `snapshot` (the whole state, replaced), `id` (this member's number).
@@ -26,28 +26,28 @@ mod snapshot;
 mod thread;
 mod types;
 
-pub(crate) use self::encryption::DiskKey;
-pub(crate) use self::reachability::ReachabilityMonitor;
-#[cfg(any(test, feature = "sim"))]
+pub use self::encryption::DiskKey;
+pub use self::reachability::ReachabilityMonitor;
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use files::OpenFile;
-pub(crate) use files::{FileSystem, SystemFiles};
-pub(crate) use machine::decode_rejecting_unknown_fields as read_whole;
-pub(crate) use membership::MembershipService;
-pub(crate) use node::{Leadership, Member, RaftNode, RaftSettings};
-pub(crate) use service::RaftService;
-pub(crate) use types::{Node, Outcome, RaftId, TypeConfig};
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::store::View;
+use crate::View;
+pub use files::{FileSystem, SystemFiles};
+pub use machine::decode_rejecting_unknown_fields as read_whole;
+pub use membership::MembershipService;
+pub use node::{Leadership, Member, RaftNode, RaftSettings};
+pub(crate) use service::RaftService;
+pub use types::Node;
+pub(crate) use types::{Outcome, RaftId, TypeConfig};
 
 /// Loads the swarm state from the files in `dir`, including uncommitted entries. Only for recovery from a lost quorum;
 /// no member may be using the files.
 ///
 /// # Errors
 /// If the files cannot be read or are damaged.
-pub(crate) fn load_view_from_raft_files(dir: &Path, key: Arc<DiskKey>) -> Result<View, RaftError> {
+pub fn load_view_from_raft_files(dir: &Path, key: Arc<DiskKey>) -> Result<View, RaftError> {
     let path = dir.join("snapshot");
     let snapshot = snapshot::SnapshotFile::open(Arc::new(SystemFiles::default()), &path, key.clone())?.current();
     let (mut view, last_applied) = match &snapshot {

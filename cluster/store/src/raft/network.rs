@@ -15,6 +15,12 @@ use openraft::raft::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_cluster_api::RaftMessage;
+use skep_cluster_api::raft_client::RaftClient;
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version;
+use skep_cluster_transport::{ConnectionKind, Peers};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -23,13 +29,7 @@ use super::codec;
 use super::election::PreVote;
 use super::log::LogProgress;
 use super::types::{Node, RaftId, TypeConfig};
-use crate::api::RaftMessage;
-use crate::api::raft_client::RaftClient;
-use crate::env::Clock;
-use crate::store::View;
-use crate::timing::Timing;
-use crate::transport::{ConnectionKind, Peers};
-use crate::version;
+use crate::View;
 
 /// Largest raft message: a snapshot's part or a batch of entries, encoded.
 pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -117,7 +117,7 @@ impl PeerLiveness {
     }
 
     fn record_no_response(&self, member: RaftId, addr: &str, status: &Status) {
-        let refusal = crate::transport::refusal_reason(status).map(|reason| (self.clock.instant(), reason));
+        let refusal = skep_cluster_transport::refusal_reason(status).map(|reason| (self.clock.instant(), reason));
         // The member may come back running an earlier release.
         let already_logged = self.with_peer(member, |member| {
             member.level = 0;
@@ -125,7 +125,7 @@ impl PeerLiveness {
             std::mem::replace(&mut member.silent, true)
         });
         if !already_logged {
-            tracing::warn!(addr, reason = crate::transport::describe_status(status), "a manager does not answer");
+            tracing::warn!(addr, reason = skep_cluster_transport::describe_status(status), "a manager does not answer");
         }
     }
 
@@ -484,10 +484,10 @@ mod tests {
     use std::pin::pin;
 
     use openraft::{CommittedLeaderId, Vote};
+    use skep_cluster_model::env::{ManualClock, SystemClock};
+    use skep_cluster_transport::WireError;
 
     use super::*;
-    use crate::env::{ManualClock, SystemClock};
-    use crate::transport::WireError;
 
     #[test]
     fn raft_peer_time_scale_mismatch_is_reported_once() {

@@ -12,11 +12,14 @@ use futures::future::BoxFuture;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, RaftError as CoreError};
 use openraft::{Config, Raft, RaftMetrics, ServerState, SnapshotPolicy, StorageHelper};
 use prost::Message;
+use skep_cluster_api::{PositionResponse, StoreAction, StoreTransaction};
+use skep_cluster_model::env::{AgentEnv, Clock, Elapsed};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_transport::Peers;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::disk_full;
-use super::disk_full::DiskSpace;
+use super::disk_full::{self, DiskSpace};
 use super::election::{Elections, LeaderContact};
 use super::files::{FileSystem, file_error};
 use super::log::Log;
@@ -25,11 +28,7 @@ use super::network::{Network, PeerLiveness};
 use super::snapshot::SnapshotFile;
 use super::types::{Node, RaftId, Transaction, TypeConfig};
 use super::{DiskKey, RaftError, RaftService};
-use crate::api::{PositionResponse, StoreAction, StoreTransaction};
-use crate::env::{AgentEnv, Clock, Elapsed};
-use crate::store::{ProposeError, Store, View, downgrade_for_managers, schema_level};
-use crate::timing::Timing;
-use crate::transport::Peers;
+use crate::{ProposeError, Store, View, downgrade_for_managers, schema_level};
 
 /// Entries retained after snapshotting, for slightly lagging followers.
 const ENTRIES_KEPT: u64 = 500;
@@ -50,7 +49,7 @@ const METRICS_MIN_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The settings and dependencies of a Raft member.
 #[derive(Debug, Clone)]
-pub(crate) struct RaftSettings {
+pub struct RaftSettings {
     /// `ROOT/swarm/raft`; created if missing.
     pub dir: PathBuf,
     /// The file system that holds `dir`.
@@ -73,7 +72,7 @@ pub(crate) struct RaftSettings {
 
 /// A manager in the raft membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Member {
+pub struct Member {
     /// The member's Raft ID.
     pub raft_id: RaftId,
     /// The member's node ID.
@@ -86,7 +85,7 @@ pub(crate) struct Member {
 
 /// This member's view of the current leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Leadership {
+pub struct Leadership {
     /// This member is the leader, and a quorum has responded recently.
     pub leading: bool,
     /// The raft term.
@@ -98,8 +97,8 @@ pub(crate) struct Leadership {
 }
 
 /// A running Raft member.
-pub(crate) struct RaftNode {
-    pub(super) raft: Raft<TypeConfig>,
+pub struct RaftNode {
+    pub(crate) raft: Raft<TypeConfig>,
     pub(super) id: RaftId,
     pub(super) settings: RaftSettings,
     pub(super) changing: tokio::sync::Mutex<()>,
@@ -132,7 +131,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If the files cannot be used or are damaged, or openraft does not start.
-    pub(crate) async fn start(settings: RaftSettings) -> Result<Arc<Self>, RaftError> {
+    pub async fn start(settings: RaftSettings) -> Result<Arc<Self>, RaftError> {
         let raft_dir = settings.dir.clone();
         let files = settings.files.clone();
         files.make_directory(&raft_dir).map_err(file_error("create", &raft_dir))?;
@@ -199,12 +198,12 @@ impl RaftNode {
     }
 
     /// The member's Raft ID.
-    pub(crate) fn id(&self) -> RaftId {
+    pub fn id(&self) -> RaftId {
         self.id
     }
 
     /// Whether the log was empty at startup: this member was never part of a swarm, or has lost its disk.
-    pub(crate) fn started_with_empty_log(&self) -> bool {
+    pub fn started_with_empty_log(&self) -> bool {
         self.pristine
     }
 
@@ -212,7 +211,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If a file cannot be written. The older keys are then still needed.
-    pub(crate) fn reencrypt(&self) -> Result<(), RaftError> {
+    pub fn reencrypt(&self) -> Result<(), RaftError> {
         self.log.reencrypt()?;
         self.snapshots.reencrypt()
     }
@@ -221,7 +220,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If openraft has stopped.
-    pub(crate) async fn initialize_single_member_cluster(&self) -> Result<(), RaftError> {
+    pub async fn initialize_single_member_cluster(&self) -> Result<(), RaftError> {
         let node = Node { node_id: self.settings.node_id.clone(), addr: self.settings.addr.clone() };
         match self.raft.initialize(BTreeMap::from([(self.id, node)])).await {
             Ok(()) | Err(CoreError::APIError(openraft::error::InitializeError::NotAllowed(_))) => Ok(()),
@@ -230,51 +229,51 @@ impl RaftNode {
     }
 
     /// The gRPC service that receives the other members' messages.
-    pub(crate) fn grpc_service(&self) -> RaftService {
+    pub fn grpc_service(&self) -> RaftService {
         RaftService::new(self.raft.clone(), self.id, self.elections.clone())
     }
 
     /// Watches the current leadership.
-    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
     /// This member's position in the Raft log.
-    pub(crate) fn log_position(&self) -> PositionResponse {
+    pub fn log_position(&self) -> PositionResponse {
         PositionResponse { leads: self.leadership.borrow().leading, newest: self.log.last_entry_position() }
     }
 
     /// The state at the end of the log, including entries that may never commit. Never a basis for a write.
-    pub(crate) fn uncommitted_view(&self) -> View {
+    pub fn uncommitted_view(&self) -> View {
         let mut view = Arc::unwrap_or_clone(self.view());
         self.log.replay_onto(&mut view);
         view
     }
 
     /// The members, by Raft ID.
-    pub(crate) fn members(&self) -> Vec<Member> {
+    pub fn members(&self) -> Vec<Member> {
         members(&self.raft.metrics().borrow())
     }
 
     /// Whether this leader has recently heard from a member. Always true for itself.
-    pub(crate) fn is_member_reachable(&self, member: RaftId) -> bool {
+    pub fn is_member_reachable(&self, member: RaftId) -> bool {
         self.has_member_responded_within(member, self.settings.timing.quorum_loss_timeout())
     }
 
     /// Whether a member has responded within `limit`. Always true for this member itself.
-    pub(crate) fn has_member_responded_within(&self, member: RaftId, limit: Duration) -> bool {
+    pub fn has_member_responded_within(&self, member: RaftId, limit: Duration) -> bool {
         member == self.id || self.liveness.responded_within(member, limit)
     }
 
     /// Whether this member believes that it is the leader: a majority has responded recently and no handover is in
     /// progress. If another has been elected since, nothing submitted here will commit.
-    pub(crate) fn is_leader(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leadership.borrow().leading && !*self.handing_over.borrow()
     }
 
     /// The leader, if it is this member with a quorum, or has been heard within its lease. [`Leadership::leader`] of a follower
     /// never expires.
-    pub(crate) fn live_leader(&self) -> Option<Member> {
+    pub fn live_leader(&self) -> Option<Member> {
         let current_leadership = self.leadership.borrow();
         let is_leader_alive = current_leadership.leading
             || self.elections.contact.time_since_contact() <= self.settings.timing.leader_lease_duration();
@@ -285,7 +284,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// If another member leads, or no majority answers.
-    pub(crate) async fn read_barrier(&self) -> Result<(), ProposeError> {
+    pub async fn read_barrier(&self) -> Result<(), ProposeError> {
         self.wait_for_leadership_transfer().await?;
         let confirm_leadership = async {
             loop {
@@ -323,7 +322,7 @@ impl RaftNode {
     }
 
     /// Waits until every voter has responded or timed out. A new leader has not heard from any yet.
-    pub(crate) async fn wait_for_voters(&self) {
+    pub async fn wait_for_voters(&self) {
         let all_responded = async {
             while self.members().iter().any(|member| member.voter && !self.is_member_reachable(member.raft_id)) {
                 self.settings.env.clock.sleep(self.settings.timing.scaled_millis(50)).await;
@@ -339,7 +338,7 @@ impl RaftNode {
     }
 
     /// Stops the Raft member and keeps its files.
-    pub(crate) async fn shutdown(&self) {
+    pub async fn shutdown(&self) {
         // Ends all waits for disk space.
         self.disk_space.cancel_space_waits();
         if let Err(error) = self.raft.shutdown().await {
@@ -350,25 +349,25 @@ impl RaftNode {
     }
 
     /// Why this member must be restarted: openraft or one of the tasks that drive it has ended.
-    pub(crate) fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<String> {
         let error = self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string);
         error.or_else(|| self.helpers.iter().any(JoinHandle::is_finished).then(|| "one of its tasks ended".to_owned()))
     }
 
     /// Returns when openraft has applied all that it knows to be committed, or has stopped. It needs no other member.
-    pub(crate) async fn wait_until_committed_is_applied(&self) {
+    pub async fn wait_until_committed_is_applied(&self) {
         if let Ok(committed_log_id) = self.raft.with_raft_state(|state| state.committed).await {
             self.raft.metrics().wait_for(|metrics| metrics.last_applied >= committed_log_id).await.ok();
         }
     }
 
     /// The total size of the entries in the log, in bytes.
-    pub(crate) fn log_bytes(&self) -> usize {
+    pub fn log_bytes(&self) -> usize {
         self.log.total_entry_bytes()
     }
 
     /// Describes why this manager cannot write.
-    pub(crate) fn storage_error(&self) -> Option<String> {
+    pub fn storage_error(&self) -> Option<String> {
         self.disk_space
             .disk_full_error()
             .or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))
@@ -376,7 +375,7 @@ impl RaftNode {
 
     /// The error message for users while Raft has stopped here or is blocked on its disk, and so cannot learn of a new
     /// leader.
-    pub(crate) fn unavailable_reason(&self) -> Option<String> {
+    pub fn unavailable_reason(&self) -> Option<String> {
         let raft_failure = self.leadership.borrow().failed.clone();
         let reason =
             raft_failure.or_else(|| self.disk_space.stalled_write_error(self.settings.timing.proposal_timeout()))?;
@@ -388,7 +387,7 @@ impl RaftNode {
     }
 
     /// Checks whether a full disk has free space again.
-    pub(crate) async fn recheck_disk_space(&self) {
+    pub async fn recheck_disk_space(&self) {
         if self.disk_space.disk_full_error().is_some() {
             // The result can be ignored, because `reserve_log_space` itself records in `disk_space` whether the disk is still full.
             let _ = self.reserve_log_space(0).await;
@@ -496,7 +495,7 @@ impl Store for RaftNode {
         let commit_future = Box::pin(commit_transaction(self.raft.clone(), Transaction(encoded_transaction.into())));
         let proposal =
             Proposal { term, transaction, started: self.settings.env.clock.instant(), written: commit_future };
-        crate::liveness::waiting("a majority of the managers", self.await_proposal(proposal)).await
+        skep_cluster_model::liveness::waiting("a majority of the managers", self.await_proposal(proposal)).await
     }
 }
 

@@ -4,6 +4,16 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
 
 use openraft::raft::AppendEntriesRequest;
+use skep_cluster_api::ca_server::CaServer;
+use skep_cluster_api::raft_membership_server::{RaftMembership, RaftMembershipServer};
+use skep_cluster_api::raft_server::{Raft as Rpc, RaftServer};
+use skep_cluster_api::{self as api, RaftMessage};
+use skep_cluster_model::env::{AgentEnv, SeededRng};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Cluster, ClusterSpec, NodeRole, Task};
+use skep_cluster_transport::pki::{NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
+use skep_cluster_transport::testing::RespondingCa;
+use skep_cluster_transport::{Caller, Credentials, Peer, Tls};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -12,21 +22,11 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::*;
-use crate::api;
-use crate::api::RaftMessage;
-use crate::api::ca_server::CaServer;
-use crate::api::raft_membership_server::{RaftMembership, RaftMembershipServer};
-use crate::api::raft_server::{Raft as Rpc, RaftServer};
-use crate::ca::{CaService, NODE_VALIDITY, NodeKey, RootKey, new_root, sign_node};
-use crate::env::{AgentEnv, SeededRng};
-use crate::model::{Cluster, ClusterSpec, NodeRole, Task};
+use crate::create;
 use crate::raft::membership::MembershipError;
 use crate::raft::types::TypeConfig;
 use crate::raft::{MembershipService, SystemFiles, codec};
-use crate::sim::managers::{Disk, DiskFault};
-use crate::store::create;
-use crate::transport::{Caller, Credentials, Peer, Tls};
-use crate::version::LEVEL;
+use crate::testing::disk::{Disk, DiskFault};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -150,11 +150,11 @@ async fn member(directory: &TempDir, root: &RootKey, name: &str, listener: TcpLi
         filled: watch::Sender::default(),
     };
     let routes = Routes::new(RaftServer::new(service))
-        .add_service(CaServer::new(CaService::new(node.clone(), AgentEnv::system(), root_pem.to_vec())))
+        .add_service(CaServer::new(RespondingCa))
         .add_service(RaftMembershipServer::new(MembershipService::new(node.clone())))
         .prepare();
     let stop = CancellationToken::new();
-    let served = tokio::spawn(crate::transport::serve_grpc_over_tls(
+    let served = tokio::spawn(skep_cluster_transport::serve_grpc_over_tls(
         listener,
         tls,
         Timing::default(),
@@ -205,7 +205,7 @@ async fn lonely(files: Arc<dyn FileSystem>) -> Arc<RaftNode> {
         key: Arc::new(DiskKey::new(&[9; 32]).unwrap()),
         node_id: "a".into(),
         addr: "10.0.0.1:2377".into(),
-        peers: Arc::new(Peers::with_connector(|addr| Err(crate::transport::WireError::Address(addr.into())))),
+        peers: Arc::new(Peers::with_connector(|addr| Err(skep_cluster_transport::WireError::Address(addr.into())))),
         timing: Timing::default(),
         env: AgentEnv::system(),
         snapshot_interval: 20,
@@ -593,11 +593,9 @@ async fn new_raft_member_does_not_vote_until_caught_up() {
     let tls = Arc::new(Tls::new(
         Credentials::from_pem(root_pem, chain.as_bytes(), key.key_pem.as_bytes(), &AgentEnv::system().clock).unwrap(),
     ));
-    let routes = Routes::new(CaServer::new(CaService::new(first.node.clone(), AgentEnv::system(), root_pem.to_vec())))
-        .add_service(RaftMembershipServer::new(EmptyLog))
-        .prepare();
+    let routes = Routes::new(CaServer::new(RespondingCa)).add_service(RaftMembershipServer::new(EmptyLog)).prepare();
     let stop = CancellationToken::new();
-    tokio::spawn(crate::transport::serve_grpc_over_tls(
+    tokio::spawn(skep_cluster_transport::serve_grpc_over_tls(
         listener,
         tls,
         Timing::default(),
@@ -618,38 +616,6 @@ async fn new_raft_member_does_not_vote_until_caught_up() {
     assert!(!adding.is_finished());
     adding.abort();
     stop.cancel();
-    first.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn raft_learner_is_not_listed_as_manager() {
-    let directory = tempfile::tempdir().unwrap();
-    let root = new_root(SystemTime::now()).unwrap();
-    let first = member(&directory, &root, "a", listener().await).await;
-    first.node.initialize_single_member_cluster().await.unwrap();
-    first.wait_for_leadership().await;
-    let manager_node = |id: &str, raft_id| {
-        let manager_status = Some(crate::model::ManagerStatus { raft_id, ..Default::default() });
-        create(crate::model::Node { id: id.into(), manager_status, ..Default::default() })
-    };
-    let unnoted = create(crate::model::Node { id: "c".into(), ..Default::default() });
-    first.node.propose(vec![manager_node("a", first.node.id()), manager_node("b", 7), unnoted]).await.unwrap();
-    // Nothing listens at this address, so the learners never catch up.
-    let addr = listener().await.local_addr().unwrap().to_string();
-    for (raft_id, node_id) in [(7, "b"), (8, "c")] {
-        let node = Node { node_id: node_id.into(), addr: addr.clone() };
-        let learner = openraft::ChangeMembers::AddNodes([(raft_id, node)].into());
-        first.node.raft.change_membership(learner, false).await.unwrap();
-    }
-    assert_eq!(first.node.members().len(), 3);
-    let (env, stop) = (AgentEnv::system(), CancellationToken::new());
-    let logs = crate::logs::LogBroker::new(first.node.clone(), env.clone(), stop.clone());
-    let (store, raft) = (first.node.clone(), Some(first.node.clone()));
-    let control = crate::control::ControlService::new(store, raft, logs, Timing::default(), env, stop);
-    let request = Request::new(crate::api::ListNodesRequest {});
-    let listed = crate::api::control_server::Control::list_nodes(&control, request).await.unwrap().into_inner().nodes;
-    let is_listed_as_manager = |id: &str| listed.iter().find(|node| node.id == id).unwrap().manager_status.is_some();
-    assert!(is_listed_as_manager("a") && !is_listed_as_manager("b") && !is_listed_as_manager("c"), "{listed:?}");
     first.stop().await;
 }
 

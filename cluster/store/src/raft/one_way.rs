@@ -11,19 +11,19 @@ const FIREWALL_ADVICE: &str = "Open that TCP port to all nodes, in the firewalls
 
 impl RaftNode {
     /// Whether a member has sent a pre-vote request here within `limit`.
-    pub(crate) fn has_sent_pre_vote(&self, member: RaftId, limit: Duration) -> bool {
+    pub fn has_sent_pre_vote(&self, member: RaftId, limit: Duration) -> bool {
         self.elections.contact.has_recent_signal(PreVoteSignal::Asks, member, limit)
     }
 
     /// Whether connectivity with the Raft peer `member` is one-way: it recently sent this manager a pre-vote request, but does not respond
     /// to this manager's requests.
-    pub(crate) fn has_inbound_only_connectivity(&self, member: RaftId) -> bool {
+    pub fn has_inbound_only_connectivity(&self, member: RaftId) -> bool {
         self.has_sent_pre_vote(member, self.settings.timing.leader_silence_timeout())
             && !self.is_member_reachable(member)
     }
 
     /// Explains why the first attempt to reach the leader at `attempted_addr` failed, if there was recent leader contact.
-    pub(crate) fn leader_unreachable_message(&self, attempted_addr: &str) -> Option<String> {
+    pub fn leader_unreachable_message(&self, attempted_addr: &str) -> Option<String> {
         let local_addr = &self.settings.addr;
         (self.elections.contact.time_since_contact() <= self.settings.timing.leader_silence_timeout()).then(|| {
             format!("The manager at {local_addr} cannot connect to the leader at {attempted_addr}. If this goes on: {FIREWALL_ADVICE}")
@@ -32,7 +32,7 @@ impl RaftNode {
 
     /// Returns an error message for the case where there is no leader because a connection to another running manager was recently rejected
     /// by either side. Either of the two managers may be the one with outdated state.
-    pub(crate) fn refusal_message(&self) -> Option<String> {
+    pub fn refusal_message(&self) -> Option<String> {
         self.members().iter().find_map(|Member { raft_id, addr, .. }| {
             let (reason, local_addr) = (self.liveness.recent_refusal(*raft_id)?, &self.settings.addr);
             Some(format!(
@@ -44,7 +44,7 @@ impl RaftNode {
     }
 
     /// Explains a missing leader if this manager has an address that the others do not know yet.
-    pub(crate) fn moved_address_message(&self) -> Option<String> {
+    pub fn moved_address_message(&self) -> Option<String> {
         let (members, new_addr) = (self.members(), &self.settings.addr);
         let old_addr = &members.iter().find(|member| member.raft_id == self.id())?.addr;
         (old_addr != new_addr && members.len() > 1).then(|| {
@@ -59,7 +59,7 @@ impl RaftNode {
 
     /// Explains a missing leader if the cause is a blocked port rather than lost managers. `attempted_addr` is the address to
     /// which forwarding failed.
-    pub(crate) fn blocked_port_message(&self, attempted_addr: Option<&str>) -> Option<String> {
+    pub fn blocked_port_message(&self, attempted_addr: Option<&str>) -> Option<String> {
         let (peer_contact, timing, local_addr) = (&self.elections.contact, self.settings.timing, &self.settings.addr);
         if peer_contact.time_since_contact() <= timing.leader_silence_timeout() {
             let addr = self.leadership().borrow().leader.clone()?.addr;

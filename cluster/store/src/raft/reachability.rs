@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::join_all;
+use skep_cluster_api::ReachRequest;
+use skep_cluster_api::raft_membership_client::RaftMembershipClient;
+use skep_cluster_transport::{ConnectionKind, manager_responds};
 use tokio::sync::Mutex;
 
 use super::node::{Member, RaftNode};
 use super::types::RaftId;
-use crate::api::ReachRequest;
-use crate::api::raft_membership_client::RaftMembershipClient;
-use crate::transport::{ConnectionKind, manager_responds};
 
 /// Interval between checks. This and the following constants are in milliseconds, before scaling.
 const CHECK_INTERVAL_MS: u64 = 3000;
@@ -32,7 +32,7 @@ const HANDOVER_COOLDOWN_MS: u64 = 30_000;
 type ReachabilityMap = BTreeMap<RaftId, Vec<RaftId>>;
 
 /// Monitors whether other managers can reach this manager's port while it is leader.
-pub(crate) struct ReachabilityMonitor {
+pub struct ReachabilityMonitor {
     raft: Arc<RaftNode>,
     /// When the nodes' heartbeat grace period and the cooldown between leadership transfers end. This mutex stays locked during a whole
     /// reachability check.
@@ -48,12 +48,12 @@ struct Deadlines {
 
 impl ReachabilityMonitor {
     /// Creates the monitor, which is shared across all of this member's terms.
-    pub(crate) fn new(raft: Arc<RaftNode>) -> Self {
+    pub fn new(raft: Arc<RaftNode>) -> Self {
         Self { raft, until: Mutex::default(), has_handed_over_for_space: Mutex::default() }
     }
 
     /// Periodically checks the leader's inbound port and its disk, for as long as this future is polled.
-    pub(crate) async fn run_periodic_checks(&self) {
+    pub async fn run_periodic_checks(&self) {
         let port_checks = async {
             loop {
                 self.sleep_scaled(CHECK_INTERVAL_MS).await;
@@ -66,7 +66,7 @@ impl ReachabilityMonitor {
 
     /// Transfers Raft leadership if most managers cannot connect to this leader. Returns true if the nodes' heartbeat timeouts should be
     /// restarted, because the nodes could not reach this manager and can now reach it or its successor.
-    pub(crate) async fn check_leader_reachability(&self) -> bool {
+    pub async fn check_leader_reachability(&self) -> bool {
         let mut monitor_deadlines = self.until.lock().await;
         if self.raft.is_leader()
             && monitor_deadlines.rest <= Some(self.now())

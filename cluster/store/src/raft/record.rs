@@ -6,9 +6,8 @@
 use openraft::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 
-use super::codec;
 use super::encryption::ENCRYPTION_OVERHEAD;
-use super::{DiskKey, RaftId, TypeConfig};
+use super::{DiskKey, RaftId, TypeConfig, codec};
 
 const RECORD_MAGIC: &[u8; 4] = b"\xf5rec";
 /// The unit that a disk writes atomically, in bytes.

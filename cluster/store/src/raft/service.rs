@@ -3,19 +3,19 @@
 use openraft::raft::{AppendEntriesResponse, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_cluster_api::RaftMessage;
+use skep_cluster_api::raft_server::{Raft, RaftServer};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_transport::Caller;
 use tonic::{Request, Response, Status};
 
 use super::codec;
 use super::election::{Elections, PreVote};
 use super::network::{MESSAGE_BYTES_MAX, PreVoteResponse};
 use super::types::{RaftId, TypeConfig};
-use crate::api::RaftMessage;
-use crate::api::raft_server::{Raft, RaftServer};
-use crate::transport::Caller;
-use crate::version::LEVEL;
 
 /// The `Raft` gRPC service. Callers have already been authorized as managers.
-pub(crate) struct RaftService {
+pub struct RaftService {
     raft: openraft::Raft<TypeConfig>,
     id: RaftId,
     elections: Elections,
@@ -27,7 +27,7 @@ impl RaftService {
     }
 
     /// Wraps the service in a gRPC server.
-    pub(crate) fn into_server(self) -> RaftServer<Self> {
+    pub fn into_server(self) -> RaftServer<Self> {
         RaftServer::new(self).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 

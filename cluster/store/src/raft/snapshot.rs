@@ -113,7 +113,10 @@ impl SnapshotFile {
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(new_snapshot);
         self.reaches.send_replace(last_covered);
         if let Err(error) = self.remove_excess_old_snapshots(usize::try_from(keep_count).unwrap_or(usize::MAX)) {
-            tracing::warn!(error = crate::error::format_error_chain(&error), "cannot remove old snapshots");
+            tracing::warn!(
+                error = skep_cluster_model::error::format_error_chain(&error),
+                "cannot remove old snapshots"
+            );
         }
         Ok(())
     }

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::mpsc::{Sender, channel};
 
-use crate::env::Work;
+use skep_cluster_model::env::Work;
 
 /// A thread that runs jobs sequentially. It exits when dropped.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::io::Cursor;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::ApplyError;
+use crate::ApplyError;
 
 /// A Raft member ID: random and never reused.
 pub(crate) type RaftId = u64;
@@ -55,7 +55,7 @@ pub(crate) struct Outcome {
 
 /// A manager's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct Node {
+pub struct Node {
     /// The member's node ID.
     pub node_id: String,
     /// The member's address, as `HOST:PORT`.

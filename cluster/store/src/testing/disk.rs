@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skep_cluster_model::env::{Clock, Random, SeededRng};
 use skep_common::files::FileError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::env::{Clock, Random, SeededRng};
 use crate::raft::{FileSystem, OpenFile};
 
 /// The unit of atomic writes, in bytes.
@@ -19,7 +19,7 @@ const SECTOR: usize = 512;
 
 /// An injected disk fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum DiskFault {
+pub enum DiskFault {
     #[default]
     Nothing,
     /// Every operation takes up to 1.5 seconds.
@@ -32,7 +32,7 @@ pub(crate) enum DiskFault {
 
 /// One host's disk. Clones share state.
 #[derive(Debug, Clone)]
-pub(crate) struct Disk {
+pub struct Disk {
     content: Arc<Mutex<Content>>,
     rng: Arc<SeededRng>,
     clock: Arc<dyn Clock>,
@@ -182,7 +182,7 @@ fn name(names: &mut BTreeMap<PathBuf, u64>, changes: &[(PathBuf, Option<u64>)]) 
 
 impl Disk {
     /// An empty disk.
-    pub(crate) fn new(rng: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(rng: Arc<SeededRng>, clock: Arc<dyn Clock>) -> Self {
         Self { content: Arc::default(), rng, clock }
     }
 
@@ -190,29 +190,29 @@ impl Disk {
         self.content.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set_ill(&self, fault: DiskFault) {
+    pub fn set_ill(&self, fault: DiskFault) {
         self.content().fault = fault;
     }
 
     /// Deletes all files, as an agent does when its node stops being a manager.
-    pub(crate) fn erase(&self) {
+    pub fn erase(&self) {
         let mut content = self.content();
         (content.names, content.synced_names, content.renamed) = Default::default();
     }
 
     /// Clears all current and scheduled faults.
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         let mut content = self.content();
         (content.fault, content.operations_left) = (DiskFault::Nothing, None);
     }
 
     /// Schedules a power cut in the middle of a disk operation, `operations` from now.
-    pub(crate) fn lose_power_in(&self, operations: u64) {
+    pub fn lose_power_in(&self, operations: u64) {
         self.content().operations_left = Some(operations);
     }
 
     /// The power fails now.
-    pub(crate) fn lose_power(&self, power: &CancellationToken) {
+    pub fn lose_power(&self, power: &CancellationToken) {
         if !power.is_cancelled() {
             power.cancel();
             self.content().lose_power(&self.rng);
@@ -220,14 +220,14 @@ impl Disk {
     }
 
     /// Mounts the disk for a manager, until the power fails.
-    pub(crate) fn mounted(&self, power: CancellationToken, tasks: TaskTracker) -> Mounted {
+    pub fn mounted(&self, power: CancellationToken, tasks: TaskTracker) -> Mounted {
         Mounted { disk: self.clone(), power, tasks }
     }
 }
 
 /// A disk that is usable while its host has power.
 #[derive(Debug, Clone)]
-pub(crate) struct Mounted {
+pub struct Mounted {
     disk: Disk,
     power: CancellationToken,
     tasks: TaskTracker,

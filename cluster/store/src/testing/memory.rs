@@ -4,16 +4,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
+use skep_cluster_api::{StoreAction, StoreTransaction};
+use skep_cluster_model::env::{Clock, SystemClock};
+use skep_cluster_model::version::LEVEL;
 use tokio::sync::watch;
 
-use super::{ProposeError, Store, View, downgrade_for_managers, schema_level};
-use crate::api::{StoreAction, StoreTransaction};
-use crate::env::{Clock, SystemClock};
-use crate::version::LEVEL;
+use crate::{ProposeError, Store, View, downgrade_for_managers, schema_level};
 
 /// An in-memory store that commits valid transactions immediately, exactly as the replicated state machine would.
 #[derive(Debug)]
-pub(crate) struct MemoryStore {
+pub struct MemoryStore {
     views: watch::Sender<Arc<View>>,
     clock: Arc<dyn Clock>,
     /// Makes the next transaction time out before it is committed.
@@ -26,13 +26,12 @@ pub(crate) struct MemoryStore {
 
 impl MemoryStore {
     /// An empty store at version 0.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self::with_view(View::default())
     }
 
     /// A store which begins with `view`.
-    pub(crate) fn with_view(view: View) -> Self {
+    pub fn with_view(view: View) -> Self {
         Self {
             views: watch::Sender::new(Arc::new(view)),
             clock: Arc::new(SystemClock),
@@ -43,18 +42,17 @@ impl MemoryStore {
     }
 
     /// Uses this clock for timestamps.
-    pub(crate) fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
+    pub fn with_clock(self, clock: Arc<dyn Clock>) -> Self {
         Self { clock, ..self }
     }
 
     /// Makes the next transaction time out but still commit, before the one that follows it.
-    #[cfg(test)]
-    pub(crate) fn time_out_next_transaction(&self) {
+    pub fn time_out_next_transaction(&self) {
         self.times_out_next.store(true, Ordering::SeqCst);
     }
 
     /// Makes this store write at the swarm's level (`Cluster::level`), as the Raft store does.
-    pub(crate) fn enforce_schema_level(&self) {
+    pub fn enforce_schema_level(&self) {
         self.heeds_level.store(true, Ordering::SeqCst);
     }
 
@@ -79,7 +77,6 @@ impl MemoryStore {
     }
 }
 
-#[cfg(any(test, feature = "sim"))]
 impl Default for MemoryStore {
     fn default() -> Self {
         Self::new()

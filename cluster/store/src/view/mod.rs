@@ -5,29 +5,30 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use imbl::{OrdMap, OrdSet};
-
-use super::change_log::{ChangeLog, ChangedObjects, ObjectId};
-use super::events;
-use super::events::EventSubject;
-use super::groups::{NodeGroup, ServiceGroup};
-use super::names::NamedTable;
-use super::requests::CompletedRequests;
-use super::schema_level;
-use crate::api::{Object, ObjectKind, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent, object, store_action};
-use crate::api::{Record, RouteAuthority, RouteCertificate, VolumeCopy, VolumeOperation};
-use crate::model::{
+use skep_cluster_api::{
+    Object, ObjectKind, Record, RouteAuthority, RouteCertificate, StoreAction, StoreSnapshot, StoreTransaction,
+    SwarmEvent, VolumeCopy, VolumeOperation, object, store_action,
+};
+use skep_cluster_model::{
     Attachment, AttachmentId, Blob, BlobId, Cluster, ClusterId, Meta, Network, NetworkId, Node, NodeId, Service,
     ServiceId, Task, TaskId, TaskState,
 };
 
-#[cfg(test)]
+use super::change_log::{ChangeLog, ChangedObjects, ObjectId};
+use super::events::{self, EventSubject};
+use super::groups::{NodeGroup, ServiceGroup};
+use super::names::NamedTable;
+use super::requests::CompletedRequests;
+use super::schema_level;
+
+#[cfg(any(test, feature = "testing"))]
 thread_local! {
     static WALKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Why a transaction cannot be applied to the current state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ApplyError {
+pub enum ApplyError {
     /// A create action names an ID that already exists.
     #[error("{kind} {id} already exists")]
     Exists {
@@ -69,14 +70,14 @@ const RECENT_MAX: usize = 1 << 16;
 const EVENTS_MAX: usize = 2048;
 
 /// All objects of a kind, by id.
-pub(crate) type Table<K, V> = OrdMap<K, Arc<V>>;
+pub type Table<K, V> = OrdMap<K, Arc<V>>;
 /// A secondary index of objects by owner ID.
 type Index<Owner, K, V> = OrdMap<Owner, Table<K, V>>;
 
 /// All objects at one version. It never changes while a reader holds it. Cloning is cheap, and a change copies only the
 /// path to what it changes: two versions share the rest.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct View {
+pub struct View {
     version: u64,
     /// The offset from log indexes to versions. It is needed because the objects of a restored swarm carry versions from the original
     /// swarm's log.
@@ -108,157 +109,148 @@ pub(crate) struct View {
     /// Tasks that are unassigned and have not ended.
     unassigned: OrdSet<TaskId>,
     /// A cache that all versions share. The routes keep their tables here, whose type the store does not know.
-    pub(crate) reader_cache: Arc<Mutex<Option<Box<dyn Any + Send>>>>,
+    pub reader_cache: Arc<Mutex<Option<Box<dyn Any + Send>>>>,
 }
 
 impl View {
     /// Number of the last applied transaction.
-    pub(crate) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.version
     }
 
     /// The store version that results from applying the Raft log entry at `index`.
-    pub(crate) fn version_at_log_index(&self, index: u64) -> u64 {
+    pub fn version_at_log_index(&self, index: u64) -> u64 {
         self.base + index
     }
 
     /// Ensures that all later versions are greater than `version_base`.
-    pub(crate) fn raise_version_base(&mut self, version_base: u64) {
+    pub fn raise_version_base(&mut self, version_base: u64) {
         self.base = self.base.max(version_base);
     }
 
     /// The one cluster object; absent only before the first transaction of a new swarm.
-    pub(crate) fn cluster(&self) -> Option<&Arc<Cluster>> {
+    pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.clusters.values().next()
     }
 
     /// All nodes, by id.
-    pub(crate) fn nodes(&self) -> &Table<NodeId, Node> {
+    pub fn nodes(&self) -> &Table<NodeId, Node> {
         &self.nodes
     }
 
     /// All services, by id.
-    pub(crate) fn services(&self) -> &Table<ServiceId, Service> {
+    pub fn services(&self) -> &Table<ServiceId, Service> {
         self.services.objects_by_id()
     }
 
     /// The version in which a service was last created, changed or removed; 0 if unknown.
-    pub(crate) fn services_version(&self) -> u64 {
+    pub fn services_version(&self) -> u64 {
         self.services_version
     }
 
     /// The services with this name, including those being removed.
-    pub(crate) fn services_named<'a, 'n>(
-        &'a self,
-        name: &'n str,
-    ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a, 'n> {
+    pub fn services_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Service>> + use<'a, 'n> {
         self.services.called(name)
     }
 
     /// All tasks, by id.
-    pub(crate) fn tasks(&self) -> &Table<TaskId, Task> {
+    pub fn tasks(&self) -> &Table<TaskId, Task> {
         &self.tasks
     }
 
     /// All networks, by id.
-    pub(crate) fn networks(&self) -> &Table<NetworkId, Network> {
+    pub fn networks(&self) -> &Table<NetworkId, Network> {
         self.networks.objects_by_id()
     }
 
     /// The networks with this name, including those being removed.
-    pub(crate) fn networks_named<'a, 'n>(
-        &'a self,
-        name: &'n str,
-    ) -> impl Iterator<Item = &'a Arc<Network>> + use<'a, 'n> {
+    pub fn networks_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Network>> + use<'a, 'n> {
         self.networks.called(name)
     }
 
     /// All standalone container attachments, by ID.
-    pub(crate) fn attachments(&self) -> &Table<AttachmentId, Attachment> {
+    pub fn attachments(&self) -> &Table<AttachmentId, Attachment> {
         &self.attachments
     }
 
     /// All secrets and configs, by id.
-    pub(crate) fn blobs(&self) -> &Table<BlobId, Blob> {
+    pub fn blobs(&self) -> &Table<BlobId, Blob> {
         self.secrets_and_configs.objects_by_id()
     }
 
     /// Returns all secrets and configs whose name is `name`.
-    pub(crate) fn blobs_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
+    pub fn blobs_named<'a, 'n>(&'a self, name: &'n str) -> impl Iterator<Item = &'a Arc<Blob>> + use<'a, 'n> {
         self.secrets_and_configs.called(name)
     }
 
     /// The services of a group, in the order of their ids.
-    pub(crate) fn services_in_group<'a>(
-        &'a self,
-        group: &ServiceGroup,
-    ) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
+    pub fn services_in_group<'a>(&'a self, group: &ServiceGroup) -> impl Iterator<Item = &'a Arc<Service>> + use<'a> {
         self.services_by_group.get(group).into_iter().flat_map(|services| services.values())
     }
 
     /// Returns the nodes in the index category `group`, such as unavailable nodes, sorted by node ID.
-    pub(crate) fn nodes_in_group<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+    pub fn nodes_in_group<'a>(&'a self, group: &NodeGroup) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
         self.nodes_by_group.get(group).into_iter().flat_map(|nodes| nodes.values())
     }
 
     /// The nodes that have an address on a network, in the order of their ids.
-    pub(crate) fn nodes_of_network<'a>(&'a self, network_id: &str) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
+    pub fn nodes_of_network<'a>(&'a self, network_id: &str) -> impl Iterator<Item = &'a Arc<Node>> + use<'a> {
         self.nodes_by_network.get(network_id).into_iter().flat_map(|nodes| nodes.values())
     }
 
     /// The tasks of a service, in the order of their ids.
-    pub(crate) fn tasks_of_service<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
-        #[cfg(test)]
+    pub fn tasks_of_service<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
+        #[cfg(any(test, feature = "testing"))]
         WALKS.set(WALKS.get() + 1);
         self.tasks_by_service.get(service_id).into_iter().flat_map(|tasks| tasks.values())
     }
 
     /// Counts how often `work` scans all of a service's tasks: a cost measure independent of host load.
-    #[cfg(test)]
-    pub(crate) fn count_task_scans(work: impl FnOnce()) -> usize {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn count_task_scans(work: impl FnOnce()) -> usize {
         WALKS.set(0);
         work();
         WALKS.get()
     }
 
     /// The tasks of a node, in the order of their ids.
-    pub(crate) fn tasks_of_node<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
+    pub fn tasks_of_node<'a>(&'a self, node_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
         self.tasks_by_node.get(node_id).into_iter().flat_map(|tasks| tasks.values())
     }
 
     /// The tasks that are on a network, or were, in the order of their ids.
-    pub(crate) fn tasks_of_network<'a>(&'a self, network_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
+    pub fn tasks_of_network<'a>(&'a self, network_id: &str) -> impl Iterator<Item = &'a Arc<Task>> + use<'a> {
         self.tasks_by_network.get(network_id).into_iter().flat_map(|tasks| tasks.values())
     }
 
     /// The tasks that have not reached the state ASSIGNED, in the order of their ids.
-    pub(crate) fn unassigned_tasks(&self) -> impl Iterator<Item = &Task> {
+    pub fn unassigned_tasks(&self) -> impl Iterator<Item = &Task> {
         self.unassigned.iter().filter_map(|id| self.tasks.get(id)).map(AsRef::as_ref)
     }
 
     /// The IDs of the services that have tasks, including removed services.
-    pub(crate) fn service_ids_with_tasks(&self) -> impl Iterator<Item = &ServiceId> {
+    pub fn service_ids_with_tasks(&self) -> impl Iterator<Item = &ServiceId> {
         self.tasks_by_service.keys()
     }
 
     /// The cached response to a recently executed request.
-    pub(crate) fn cached_response(&self, request_id: &str) -> Option<&str> {
+    pub fn cached_response(&self, request_id: &str) -> Option<&str> {
         self.requests.cached_response(request_id)
     }
 
     /// The objects changed since this manager's view at `version`; `None` if that is too old, in which case anything
     /// may have changed.
-    pub(crate) fn objects_changed_since(&self, version: u64) -> Option<ChangedObjects> {
+    pub fn objects_changed_since(&self, version: u64) -> Option<ChangedObjects> {
         self.recent.keys_changed_since(version).map(ChangedObjects::from_object_ids)
     }
 
     /// Recent events for all objects except tasks.
-    pub(crate) fn events(&self) -> &ChangeLog<SwarmEvent> {
+    pub fn events(&self) -> &ChangeLog<SwarmEvent> {
         &self.events
     }
 
     /// Recent task events.
-    pub(crate) fn task_events(&self) -> &ChangeLog<SwarmEvent> {
+    pub fn task_events(&self) -> &ChangeLog<SwarmEvent> {
         &self.task_events
     }
 
@@ -266,7 +258,7 @@ impl View {
     ///
     /// # Errors
     /// If the transaction conflicts with this state; nothing is applied then.
-    pub(crate) fn apply_transaction(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
+    pub fn apply_transaction(&mut self, transaction: &StoreTransaction, version: u64) -> Result<(), ApplyError> {
         if self.requests.cached_response(&transaction.request_id).is_some() {
             self.version = version;
             return Ok(());
@@ -307,7 +299,7 @@ impl View {
 
     /// Applies these actions speculatively, for deciding on further changes in the same commit. Version and events are
     /// unchanged. Actions that conflict are skipped: the store will reject them.
-    pub(crate) fn apply_speculatively(&mut self, actions: &[StoreAction], time_ns: i64) {
+    pub fn apply_speculatively(&mut self, actions: &[StoreAction], time_ns: i64) {
         if actions.iter().all(|action| self.check_action_conflicts(action).is_ok()) {
             self.apply_actions(actions, self.version, time_ns);
         }
@@ -331,7 +323,7 @@ impl View {
     }
 
     /// Serializes the whole state, for writing to disk or sending to a follower.
-    pub(crate) fn to_snapshot(&self) -> StoreSnapshot {
+    pub fn to_snapshot(&self) -> StoreSnapshot {
         fn all<K: Ord, V: Clone + Into<Object>>(table: &Table<K, V>) -> impl Iterator<Item = Object> {
             table.values().map(|stored_object| V::clone(stored_object).into())
         }
@@ -348,14 +340,14 @@ impl View {
             .chain(all(&self.records))
             .chain(all(self.secrets_and_configs.objects_by_id()));
         let mut objects: Vec<Object> = store_objects.collect();
-        if schema_level(self) < crate::version::LEVEL {
-            objects.iter_mut().for_each(crate::previous_release::to_stored_form);
+        if schema_level(self) < skep_cluster_model::version::LEVEL {
+            objects.iter_mut().for_each(skep_cluster_model::previous_release::to_stored_form);
         }
         StoreSnapshot { objects, version: self.version, requests: self.requests.to_snapshot(), version_base: self.base }
     }
 
     /// Rebuilds the store's state from a snapshot created by [`View::to_snapshot`].
-    pub(crate) fn from_snapshot(snapshot: StoreSnapshot) -> Self {
+    pub fn from_snapshot(snapshot: StoreSnapshot) -> Self {
         let mut view = Self {
             version: snapshot.version,
             base: snapshot.version_base,
@@ -396,7 +388,7 @@ impl View {
         }
     }
 
-    pub(crate) fn check_action_conflicts(&self, action: &StoreAction) -> Result<(), ApplyError> {
+    pub fn check_action_conflicts(&self, action: &StoreAction) -> Result<(), ApplyError> {
         match &action.action {
             Some(store_action::Action::Create(object)) => {
                 let (kind, id, _) = object_identity(object).ok_or(ApplyError::Unknown)?;
@@ -450,7 +442,7 @@ impl View {
     }
 
     fn insert_object(&mut self, mut object: Object) {
-        crate::migrate::stored_object(&mut object);
+        skep_cluster_model::migrate::stored_object(&mut object);
         if let Some(record) = object.record {
             return put_object(&mut self.records, *record, |record| &record.id);
         }

@@ -1,8 +1,9 @@
 //! Tests of how a view applies transactions.
 
+use skep_cluster_model::{NetworkAttachment, NodeAttachment};
+
 use super::*;
-use crate::model::{NetworkAttachment, NodeAttachment};
-use crate::store::{create, remove, update};
+use crate::{create, remove, update};
 
 fn transaction(actions: Vec<StoreAction>) -> StoreTransaction {
     StoreTransaction { actions, time_ns: 7, ..StoreTransaction::default() }
@@ -42,7 +43,7 @@ fn store_applies_repeated_request_id_only_once() {
     view.apply_transaction(&request("t"), 2).unwrap();
     view.apply_transaction(&request("u"), 3).unwrap();
     assert_eq!((view.tasks().len(), view.version(), view.cached_response("r")), (1, 3, Some("made")));
-    let also = vec![crate::api::RequestDone { id: "r".into(), ..Default::default() }];
+    let also = vec![skep_cluster_api::RequestDone { id: "r".into(), ..Default::default() }];
     let refused =
         view.apply_transaction(&StoreTransaction { also, ..transaction(vec![create(task("v", ""))]) }, 4).unwrap_err();
     assert_eq!(refused, ApplyError::Exists { kind: "request", id: "r".into() });

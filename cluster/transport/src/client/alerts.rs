@@ -1,15 +1,15 @@
 //! Calls about alerts.
 
 use futures::future::BoxFuture;
-
-use super::volumes::calls;
-use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::alert_control_client::AlertControlClient;
-use crate::api::{
+use skep_cluster_api::alert_control_client::AlertControlClient;
+use skep_cluster_api::{
     AlertConfig, AlertObjectRequest, AlertResponse, AlertSettings, CreateAlertSilenceRequest, CreateAlertTargetRequest,
     GetAlertConfigRequest, UpdateAlertKindRequest,
 };
-use crate::error::Error;
+use skep_cluster_model::error::Error;
+
+use super::volumes::calls;
+use super::{Client, MESSAGE_BYTES_MAX};
 
 calls! {
     AlertControlClient:

@@ -13,15 +13,14 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use hyper::body::Frame;
+use skep_cluster_model::env::{Clock, SystemClock};
+use skep_cluster_model::error::Error;
 use skep_common::{ErrorKind, waiting};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response, Uri};
 use tonic::transport::Channel;
 use tower::{BoxError, Service, ServiceExt};
-
-use crate::env::{Clock, SystemClock};
-use crate::error::Error;
 
 const TICK: Duration = Duration::from_secs(1);
 const PROBE_TICKS: u32 = 2;

@@ -1,9 +1,10 @@
 //! The connectivity probe, through this node's agent.
 
+use skep_cluster_api::connectivity_client::ConnectivityClient;
+use skep_cluster_api::{ProbeCallerRequest, ProbeCallerResponse};
+use skep_cluster_model::error::Error;
+
 use super::Client;
-use crate::api::connectivity_client::ConnectivityClient;
-use crate::api::{ProbeCallerRequest, ProbeCallerResponse};
-use crate::error::Error;
 
 impl Client {
     /// Tests the node port between this node and others, and returns the leader's view of this node.

@@ -19,19 +19,11 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use hyper_util::rt::TokioIo;
 use prost::Message;
-use skep_common::ErrorKind;
-use tokio::net::UnixStream;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Endpoint, Uri};
-use tonic::{Response, Status};
-
-use self::channel::AgentChannel;
-use crate::api::control_client::ControlClient;
-use crate::api::images_client::ImagesClient;
-use crate::api::local_client::LocalClient;
-use crate::api::tunnel_part::Part;
-use crate::api::{
+use skep_cluster_api::control_client::ControlClient;
+use skep_cluster_api::images_client::ImagesClient;
+use skep_cluster_api::local_client::LocalClient;
+use skep_cluster_api::tunnel_part::Part;
+use skep_cluster_api::{
     CreateAttachmentRequest, CreateAttachmentResponse, CreateBlobRequest, CreateBlobResponse, CreateJoinTokenRequest,
     CreateJoinTokenResponse, CreateNetworkRequest, CreateNetworkResponse, CreateServiceRequest, CreateServiceResponse,
     GetBlobRequest, GetBlobResponse, GetClusterRequest, GetClusterResponse, GetNetworkRequest, GetNetworkResponse,
@@ -50,24 +42,38 @@ use crate::api::{
     WatchServiceRequest, WatchServiceResponse, WatchSwarmRequest, WatchSwarmResponse, WatchUsageRequest,
     WatchUsageResponse,
 };
-use crate::chunking;
-use crate::chunking::Chunked;
-use crate::control::ROLLBACK_METADATA;
-use crate::error::Error;
-use crate::model::TunnelEnd;
-use crate::tunnel::{self, OpenError, Tunnel};
+use skep_cluster_model::TunnelEnd;
+use skep_cluster_model::chunking::{self, Chunked};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::tunnel::{self, OpenError, Tunnel};
+use skep_common::ErrorKind;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Endpoint, Uri};
+use tonic::{Response, Status};
+
+use self::channel::AgentChannel;
 
 /// Metadata with the id of the node to which a manager's agent forwards a call of the `Upgrade` service.
-pub(crate) const TARGET_NODE: &str = "skep-node";
+pub const TARGET_NODE: &str = "skep-node";
+
+/// The metadata entry that marks the changes of a dry run as a rollback or a removal.
+pub const ROLLBACK_METADATA: &str = "skep-rollback";
 
 /// The maximum message size. It is large because only task lists are chunked; any other list is a single response, with up to two
 /// specifications per service.
 const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The largest request that the managers accept.
-pub(crate) const REQUEST_BYTES_MAX: usize = 8 << 20;
+pub const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// A response stream that lasts until the agent ends it or it is dropped.
 pub type Answers<T> = BoxStream<'static, Result<T, Error>>;
+
+/// `RUN_ROOT/swarm/control.sock`: where the agent listens.
+pub fn socket_path(run_root: &Path) -> PathBuf {
+    run_root.join("swarm/control.sock")
+}
 
 /// Why the agent cannot be reached.
 #[derive(Debug, thiserror::Error)]
@@ -103,7 +109,7 @@ impl ClientError {
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
-        Self::new(error.kind(), crate::error::format_error_chain(&error))
+        Self::new(error.kind(), skep_cluster_model::error::format_error_chain(&error))
     }
 }
 
@@ -114,7 +120,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the socket at [`crate::node::socket_path`].
+    /// Connects to the socket at [`socket_path`].
     ///
     /// # Errors
     /// [`ClientError::NotRunning`] if no agent is listening; another variant if an agent should be there but is
@@ -152,7 +158,7 @@ impl Client {
         let mut request = tonic::Request::new(request);
         request.metadata_mut().insert(ROLLBACK_METADATA, 1.into());
         let response = self.control_api_client().try_changes(request).await?;
-        Ok(crate::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner())
+        Ok(skep_cluster_model::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner())
     }
 
     /// Client for operations on the local node.
@@ -230,7 +236,8 @@ impl Client {
                 Ok(Tunnel { opened: open_response, parts: tunnel_messages.boxed(), sender })
             }
             Some(Part::Failed(failure)) => {
-                let exit_code = if failure.exit_code == crate::model::PORT_REFUSED { 1 } else { failure.exit_code };
+                let exit_code =
+                    if failure.exit_code == skep_cluster_model::PORT_REFUSED { 1 } else { failure.exit_code };
                 Err(OpenError::Refused { message: failure.message, exit_code })
             }
             _ => Err(Error::new(ErrorKind::Unavailable, "the task's node closed the connection").into()),
@@ -260,7 +267,7 @@ macro_rules! calls {
                     Box::pin(async move {
                         check_request_size(stringify!($method), request.encoded_len())?;
                         let response = self.$service().$method(request).await?;
-                        $(let response = crate::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
+                        $(let response = skep_cluster_model::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
                         Ok(response.into_inner())
                     })
                 }
@@ -403,43 +410,8 @@ fn into_response_stream<T: Send + 'static>(
     Ok(response?.into_inner().map(|message| message.map_err(Error::from)).boxed())
 }
 
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use tokio::net::UnixListener;
-    use tokio_stream::wrappers::UnixListenerStream;
-    use tokio_util::sync::CancellationToken;
-    use tonic::transport::Server;
-
-    use super::*;
-    use crate::api::control_server::ControlServer;
-    use crate::control::ControlService;
-    use crate::env::AgentEnv;
-    use crate::logs::LogBroker;
-    use crate::model::Service;
-    use crate::store::{MemoryStore, Store, create};
-    use crate::timing::Timing;
-
-    #[tokio::test]
-    async fn client_lists_services_whose_total_size_exceeds_64_mib() {
-        let store = Arc::new(MemoryStore::new());
-        for number in 0..140 {
-            let mut service = Service { id: format!("s{number}").into(), ..Service::default() };
-            service.spec.annotations.name = format!("s{number}");
-            service.spec.task.container.env = vec!["x".repeat(500_000)];
-            store.propose(vec![create(service)]).await.unwrap();
-        }
-        let (env, stop) = (AgentEnv::system(), CancellationToken::new());
-        let logs = LogBroker::new(store.clone(), env.clone(), stop.clone());
-        let control = ControlService::new(store, None, logs, Timing::default(), env, stop);
-        let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("socket");
-        let callers = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
-        let serving = Server::builder().add_service(ControlServer::new(control));
-        let serving = tokio::spawn(serving.serve_with_incoming(callers));
-        let client = Client::connect(&socket).await.unwrap();
-        assert_eq!(client.list_services(ListServicesRequest::default()).await.unwrap().services.len(), 140);
-        serving.abort();
+impl From<ClientError> for skep_common::error::Error {
+    fn from(error: ClientError) -> Self {
+        Self::wrap(error.kind(), error)
     }
 }

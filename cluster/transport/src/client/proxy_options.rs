@@ -1,13 +1,14 @@
 //! Calls about the proxy's options, through this manager's agent.
 
 use futures::future::BoxFuture;
+use skep_cluster_api::route_settings_client::RouteSettingsClient;
+use skep_cluster_api::{
+    GetProxyOptionsRequest, ProxyOptions, SetEncryptionRequest, UpdateClusterResponse, UpdateProxyOptionsRequest,
+};
+use skep_cluster_model::error::Error;
 
 use super::volumes::calls;
 use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::SetEncryptionRequest;
-use crate::api::route_settings_client::RouteSettingsClient;
-use crate::api::{GetProxyOptionsRequest, ProxyOptions, UpdateClusterResponse, UpdateProxyOptionsRequest};
-use crate::error::Error;
 
 calls! {
     RouteSettingsClient:

@@ -1,17 +1,17 @@
 //! Calls about stack releases.
 
 use futures::future::BoxFuture;
-
-use super::volumes::calls;
-use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::release_control_client::ReleaseControlClient;
-use crate::api::{
+use skep_cluster_api::release_control_client::ReleaseControlClient;
+use skep_cluster_api::{
     CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListExternalVolumesRequest,
     ListExternalVolumesResponse, ListReleaseImagesRequest, ListReleaseImagesResponse, ListReleasesRequest,
     ListReleasesResponse, Release, RemoveReleasesRequest, RemoveReleasesResponse, StartReleaseRequest,
     TryChangesResponse,
 };
-use crate::error::Error;
+use skep_cluster_model::error::Error;
+
+use super::volumes::calls;
+use super::{Client, MESSAGE_BYTES_MAX};
 
 calls! {
     ReleaseControlClient:

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
-
-use super::volumes::calls;
-use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::route_keys_client::RouteKeysClient;
-use crate::api::routes_client::RoutesClient;
-use crate::api::{
+use skep_cluster_api::route_keys_client::RouteKeysClient;
+use skep_cluster_api::routes_client::RoutesClient;
+use skep_cluster_api::{
     AcceptRouteRequest, DeactivateAcmeAccountRequest, GetRouteCaRequest, ImportCertificateRequest,
     ImportCertificateResponse, ListRefusedPortsRequest, ListRouteKeysRequest, ListRouteKeysResponse, ListRoutesRequest,
     RetryCertificateRequest, RotateRouteCaRequest, RouteKeyRequest, RouteKeyResponse, WaitForProxiesRequest,
 };
-use crate::error::Error;
+use skep_cluster_model::error::Error;
+
+use super::volumes::calls;
+use super::{Client, MESSAGE_BYTES_MAX};
 
 calls! {
     RouteKeysClient:
@@ -38,7 +38,7 @@ impl Client {
     ///
     /// # Errors
     /// The leader is unreachable.
-    pub async fn list_routes(&self) -> Result<crate::api::ListRoutesResponse, Error> {
+    pub async fn list_routes(&self) -> Result<skep_cluster_api::ListRoutesResponse, Error> {
         let mut client = RoutesClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Ok(client.list_routes(ListRoutesRequest {}).await?.into_inner())
     }
@@ -50,7 +50,7 @@ impl Client {
     pub async fn accept_route(&self, name: &str) -> Result<Vec<String>, Error> {
         let request = AcceptRouteRequest { name: name.to_owned() };
         let response = RoutesClient::new(self.channel.clone()).accept_route(request).await?;
-        Ok(crate::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner().warnings)
+        Ok(skep_cluster_model::previous_release::read_warnings(response, |it| &mut it.warnings).into_inner().warnings)
     }
 
     /// Connects to the route ports of converged services. Returns an error text for each service ID and port that every task refuses.

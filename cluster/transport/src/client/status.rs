@@ -1,12 +1,12 @@
 //! The call that lists the swarm's problems.
 
 use futures::future::BoxFuture;
+use skep_cluster_api::status_control_client::StatusControlClient;
+use skep_cluster_api::{GetStatusRequest, GetStatusResponse};
+use skep_cluster_model::error::Error;
 
 use super::volumes::calls;
 use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::status_control_client::StatusControlClient;
-use crate::api::{GetStatusRequest, GetStatusResponse};
-use crate::error::Error;
 
 calls! {
     StatusControlClient:

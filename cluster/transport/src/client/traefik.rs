@@ -1,12 +1,12 @@
 //! Calls about Traefik's imported configuration, through this manager's agent.
 
 use futures::future::BoxFuture;
+use skep_cluster_api::traefik_import_client::TraefikImportClient;
+use skep_cluster_api::{GetRouteContextRequest, RouteContext, SetTraefikConfigRequest, SetTraefikConfigResponse};
+use skep_cluster_model::error::Error;
 
 use super::volumes::calls;
 use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::traefik_import_client::TraefikImportClient;
-use crate::api::{GetRouteContextRequest, RouteContext, SetTraefikConfigRequest, SetTraefikConfigResponse};
-use crate::error::Error;
 
 calls! {
     TraefikImportClient:

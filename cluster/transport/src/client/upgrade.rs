@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
+use skep_cluster_api::upgrade_client::UpgradeClient;
+use skep_cluster_api::{BinaryChunk, BinaryStatus, GetBinaryRequest, RestartAgentRequest};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::Rollback;
 use tonic::Request;
 
 use super::{AgentChannel, Client, TARGET_NODE};
-use crate::api::upgrade_client::UpgradeClient;
-use crate::api::{BinaryChunk, BinaryStatus, GetBinaryRequest, RestartAgentRequest};
-use crate::error::Error;
-use crate::executor::Rollback;
 
 const CHUNK_BYTES: usize = 255 << 10;
 
@@ -31,7 +31,10 @@ impl Client {
     /// The node is unreachable, or refuses.
     pub async fn agent_pid_on(&self, node_id: &str) -> Result<Option<u32>, Error> {
         let response = self.upgrade_client().get_binary(request_targeting_node(node_id, GetBinaryRequest {})?).await?;
-        Ok(response.metadata().get(crate::executor::AGENT_PID_KEY).and_then(|pid| pid.to_str().ok()?.parse().ok()))
+        Ok(response
+            .metadata()
+            .get(skep_cluster_model::executor::AGENT_PID_KEY)
+            .and_then(|pid| pid.to_str().ok()?.parse().ok()))
     }
 
     /// Replaces a node's binary on disk.

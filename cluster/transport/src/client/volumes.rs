@@ -1,21 +1,20 @@
 //! Calls about volumes and backups, through this manager's agent.
 
 use futures::future::BoxFuture;
+use skep_cluster_api::backup_control_client::BackupControlClient;
+use skep_cluster_api::node_volumes_client::NodeVolumesClient;
+use skep_cluster_api::volume_control_client::VolumeControlClient;
+use skep_cluster_api::{
+    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, BackupRole, BackupTargetRequest, BackupTargetResponse,
+    CancelOperationResponse, CheckVolumesRequest, DescribeOperationResponse, ListCatalogResponse, ListVolumesRequest,
+    ListVolumesResponse, MaintenanceMessage, OperationRequest, PutBackupTargetRequest, RemoveSnapshotsRequest,
+    RemoveSnapshotsResponse, ResumeBackupsRequest, ServiceSpec, StartCheckRequest, StartOperationRequest,
+    StartOperationResponse, StartRestoreRequest, StartRestoreResponse, StartVerificationRequest, VolumeOperation,
+};
+use skep_cluster_model::error::Error;
 
 use super::upgrade::request_targeting_node;
 use super::{Client, MESSAGE_BYTES_MAX};
-use crate::api::backup_control_client::BackupControlClient;
-use crate::api::node_volumes_client::NodeVolumesClient;
-use crate::api::volume_control_client::VolumeControlClient;
-use crate::api::{
-    AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, BackupTargetResponse,
-    CancelOperationResponse, DescribeOperationResponse, ListCatalogResponse, ListVolumesRequest, ListVolumesResponse,
-    MaintenanceMessage, OperationRequest, PutBackupTargetRequest, RemoveSnapshotsRequest, RemoveSnapshotsResponse,
-    ResumeBackupsRequest, StartCheckRequest, StartOperationRequest, StartOperationResponse, StartRestoreRequest,
-    StartRestoreResponse, StartVerificationRequest, VolumeOperation,
-};
-use crate::api::{AssignVolumesRequest, CheckVolumesRequest, ServiceSpec};
-use crate::error::Error;
 
 macro_rules! calls {
     ($client:ident: $($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
@@ -28,7 +27,7 @@ macro_rules! calls {
                 let mut client = $client::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 Box::pin(async move {
                     let response = client.$method(request).await?;
-                    $(let response = crate::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
+                    $(let response = skep_cluster_model::previous_release::read_warnings(response, |it| &mut it.$warnings);)?
                     Ok(response.into_inner())
                 })
             }
@@ -102,7 +101,7 @@ impl Client {
         Ok(client.assign_volumes(AssignVolumesRequest { service, volumes, nodes }).await.map(drop)?)
     }
 
-    /// Calls [`Executor::maintain`](crate::executor::Executor::maintain) on a node.
+    /// Calls [`Executor::maintain`](skep_cluster_model::executor::Executor::maintain) on a node.
     ///
     /// # Errors
     /// The node is unreachable, or refuses.

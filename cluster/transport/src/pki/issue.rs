@@ -8,25 +8,24 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
     SubjectPublicKeyInfo,
 };
-
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_model::NodeRole;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::CaError;
-use crate::model::NodeRole;
-use crate::transport::Caller;
+use crate::Caller;
 
 const ROOT_NAME: &str = "swarm-ca";
 /// How long a new root is valid.
-pub(crate) const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+pub const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by this much to allow for clock skew between nodes.
 const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// A root certificate with its key, PEM.
 #[derive(Clone)]
-pub(crate) struct RootKey {
+pub struct RootKey {
     /// The certificate, in PEM format.
     pub cert_pem: String,
     /// The private key, as PKCS #8 PEM.
@@ -37,7 +36,7 @@ pub(crate) struct RootKey {
 ///
 /// # Errors
 /// If the key or the certificate cannot be generated.
-pub(crate) fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
+pub fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
     let to_ca_error = |source| CaError::Make { what: "the root certificate", source };
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(to_ca_error)?;
     let mut params = CertificateParams::default();
@@ -60,10 +59,10 @@ pub(crate) fn new_root(now: SystemTime) -> Result<RootKey, CaError> {
 ///
 /// # Errors
 /// If either root is invalid, or has a name that cannot be re-encoded exactly.
-pub(super) fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: SystemTime) -> Result<String, CaError> {
+pub fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: SystemTime) -> Result<String, CaError> {
     let to_root_error = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let to_ca_error = |source| CaError::Make { what: "the cross-signed certificate", source };
-    let (_, next_key) = super::name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
+    let (_, next_key) = name_and_key(next_pem).ok_or_else(unreadable_root_error)?;
     let next_key = SubjectPublicKeyInfo::from_der(&next_key).map_err(to_root_error)?;
     let key = KeyPair::from_pem(&current_root.key_pem).map_err(to_ca_error)?;
     let issuer = Issuer::from_ca_cert_pem(&current_root.cert_pem, key).map_err(to_ca_error)?;
@@ -83,7 +82,7 @@ pub(super) fn cross_sign_root(next_pem: &[u8], current_root: &RootKey, now: Syst
 ///
 /// # Errors
 /// The same errors as [`cross_sign_root`].
-pub(super) fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
+pub fn create_root_csr(root: &RootKey) -> Result<String, CaError> {
     let to_root_error = |source: rcgen::Error| CaError::GivenRoot(source.to_string());
     let mut params = CertificateParams::default();
     params.distinguished_name = parse_subject_name(root.cert_pem.as_bytes())?;
@@ -119,7 +118,7 @@ fn parse_subject_name(root_pem: &[u8]) -> Result<DistinguishedName, CaError> {
 ///
 /// # Errors
 /// If the CSR or the root is invalid.
-pub(crate) fn sign_node(
+pub fn sign_node(
     root: &RootKey,
     request_pem: &str,
     node: &Caller,
@@ -134,7 +133,7 @@ pub(crate) fn sign_node(
     let mut params = CertificateParams::new(subject_alt_names(node)).map_err(to_ca_error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, node.cluster_id.clone());
-    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::transport::organizational_unit(node.role));
+    params.distinguished_name.push(DnType::OrganizationalUnitName, crate::organizational_unit(node.role));
     params.distinguished_name.push(DnType::CommonName, node.node_id.clone());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -147,8 +146,8 @@ pub(crate) fn sign_node(
 }
 
 /// The subject alternative names of a node's certificate.
-pub(super) fn subject_alt_names(node: &Caller) -> Vec<String> {
-    let unit_for_role = |role| crate::transport::organizational_unit(role).to_owned();
+pub fn subject_alt_names(node: &Caller) -> Vec<String> {
+    let unit_for_role = |role| crate::organizational_unit(role).to_owned();
     let manager = (node.role == NodeRole::Manager).then(|| unit_for_role(NodeRole::Manager));
     [node.node_id.to_string(), unit_for_role(NodeRole::Worker)].into_iter().chain(manager).collect()
 }
@@ -161,15 +160,22 @@ fn random_serial_number() -> SerialNumber {
     SerialNumber::from_slice(&bytes)
 }
 
+/// The subject and public key (DER) of a root certificate (PEM), which Docker reports as a certificate's issuer.
+pub fn name_and_key(root_pem: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let der = CertificateDer::from_pem_slice(root_pem).ok()?;
+    let (_, root) = X509Certificate::from_der(&der).ok()?;
+    Some((root.subject().as_raw().to_vec(), root.public_key().raw.to_vec()))
+}
+
 #[cfg(test)]
 mod tests {
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject;
+    use skep_cluster_model::env::AgentEnv;
 
     use super::*;
-    use crate::ca::{NODE_VALIDITY, NodeKey};
-    use crate::env::AgentEnv;
-    use crate::transport::{Credentials, parse_certificate_identity};
+    use crate::pki::{NODE_VALIDITY, NodeKey};
+    use crate::{Credentials, parse_certificate_identity};
 
     #[test]
     fn signed_node_certificate_carries_identity_and_works_for_tls() {
@@ -211,7 +217,7 @@ mod tests {
         let identity = Caller { node_id: "n1".into(), role: NodeRole::Worker, cluster_id: "c1".into(), addr: None };
         let check = |signer: &RootKey, node: &Caller, at: SystemTime| {
             let chain = sign_node(signer, &key.request_pem, node, NODE_VALIDITY, at).unwrap();
-            crate::ca::verify_issued_certificate(
+            crate::pki::verify_issued_certificate(
                 root.cert_pem.as_bytes(),
                 chain.as_bytes(),
                 key.key_pem.as_bytes(),

@@ -6,20 +6,19 @@ use std::time::{Duration, SystemTime};
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_model::env::{Clock, Random};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::CaError;
-use crate::env::{Clock, Random};
-use crate::transport;
-use crate::transport::{Caller, Credentials, WireError};
+use crate::{Caller, Credentials, WireError};
 
 /// The validity period of the first certificate in a chain (PEM).
 ///
 /// # Errors
 /// If `chain_pem` does not contain a certificate.
-pub(crate) fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
+pub fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<SystemTime>, CaError> {
     let malformed_error = || CaError::Malformed { what: "the node's certificate" };
     let der = CertificateDer::from_pem_slice(chain_pem).map_err(|_| malformed_error())?;
     let (_, certificate) = X509Certificate::from_der(&der).map_err(|_| malformed_error())?;
@@ -33,7 +32,7 @@ pub(crate) fn certificate_validity_period(chain_pem: &[u8]) -> Result<Range<Syst
 }
 
 /// A user-facing reason why a certificate with this validity cannot be used at `now`, if any.
-pub(crate) fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
+pub fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> Option<String> {
     match now {
         now if now >= validity.end => Some(format!(
             "the node's certificate expired at {} (it is {} now): correct this node's clock if it is wrong; otherwise a \
@@ -55,7 +54,7 @@ pub(crate) fn validity_error(validity: &Range<SystemTime>, now: SystemTime) -> O
 ///
 /// # Errors
 /// If the chain cannot be read, or is not valid at `now`: then the manager's clock or this node's is wrong.
-pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> Result<(), CaError> {
+pub fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> Result<(), CaError> {
     let validity = certificate_validity_period(chain_pem)?;
     match validity.contains(&now) {
         true => Ok(()),
@@ -72,7 +71,7 @@ pub(crate) fn check_certificate_valid_now(chain_pem: &[u8], now: SystemTime) -> 
 ///
 /// # Errors
 /// If the certificate belongs to another node, does not chain to a root in `root_pem`, or is not valid at `now`.
-pub(crate) fn verify_issued_certificate(
+pub fn verify_issued_certificate(
     root_pem: &[u8],
     chain_pem: &[u8],
     key_pem: &[u8],
@@ -80,7 +79,7 @@ pub(crate) fn verify_issued_certificate(
     clock: &Arc<dyn Clock>,
 ) -> Result<(), CaError> {
     check_certificate_valid_now(chain_pem, clock.now())?;
-    let to_ca_error = |error: WireError| CaError::NotOurs(crate::error::format_error_chain(&error));
+    let to_ca_error = |error: WireError| CaError::NotOurs(skep_cluster_model::error::format_error_chain(&error));
     let issued_identity = Credentials::from_pem(root_pem, chain_pem, key_pem, clock).map_err(to_ca_error)?.identity;
     if (&issued_identity.node_id, &issued_identity.cluster_id) != (&identity.node_id, &identity.cluster_id) {
         return Err(CaError::NotOurs(format!(
@@ -88,7 +87,7 @@ pub(crate) fn verify_issued_certificate(
             issued_identity.node_id, issued_identity.cluster_id
         )));
     }
-    transport::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(to_ca_error)
+    crate::verify_pem_chain(root_pem, chain_pem, clock.now()).map_err(to_ca_error)
 }
 
 fn format_rfc3339(time: SystemTime) -> String {
@@ -97,15 +96,16 @@ fn format_rfc3339(time: SystemTime) -> String {
 }
 
 /// When to start renewing a certificate with this validity period.
-pub(crate) fn choose_renewal_time(validity: &Range<SystemTime>, rng: &dyn Random) -> SystemTime {
+pub fn choose_renewal_time(validity: &Range<SystemTime>, rng: &dyn Random) -> SystemTime {
     let lifetime = validity.end.duration_since(validity.start).unwrap_or_default();
     validity.start + lifetime.mul_f64(rng.within(0.5..0.8))
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_model::env::SystemRng;
+
     use super::*;
-    use crate::env::SystemRng;
 
     #[test]
     fn certificate_validity_error_shows_validity_limit_and_current_time() {

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_api::ca_client::CaClient;
+use skep_cluster_api::{GetRootCaRequest, IssueCertificateRequest};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::{Error, error_kind_of_status};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NodeAvailability, NodeRole};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{CaError, JoinToken, root_certificate_digest};
-use crate::api::ca_client::CaClient;
-use crate::api::{GetRootCaRequest, IssueCertificateRequest};
-use crate::env::Clock;
-use crate::error::{Error, error_kind_of_status};
-use crate::model::{NodeAvailability, NodeRole};
-use crate::timing::Timing;
-use crate::transport::{bootstrap_client_config, channel_with_tls_config};
+use crate::{bootstrap_client_config, channel_with_tls_config};
 
 /// A node's key and its CSR, in PEM.
-pub(crate) struct NodeKey {
+pub struct NodeKey {
     /// The private key, as PKCS #8 PEM.
     pub key_pem: String,
     /// The certificate signing request, as PKCS #10 PEM. Only its public key is used.
@@ -31,7 +31,7 @@ impl NodeKey {
     ///
     /// # Errors
     /// If the key or its CSR cannot be generated.
-    pub(crate) fn generate() -> Result<Self, CaError> {
+    pub fn generate() -> Result<Self, CaError> {
         let generation_error = |source| CaError::Make { what: "the node's key", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
         let mut params = CertificateParams::default();
@@ -43,7 +43,7 @@ impl NodeKey {
 
 /// A manager's response to a certificate request.
 #[derive(Debug, Clone)]
-pub(crate) struct IssuedCertificate {
+pub struct IssuedCertificate {
     /// The id of this node.
     pub node_id: String,
     /// The node role that the join token grants.
@@ -58,7 +58,7 @@ pub(crate) struct IssuedCertificate {
 ///
 /// # Errors
 /// If the manager is unreachable or too old, or the certificate does not match the token.
-pub(crate) async fn fetch_root_certificate(
+pub async fn fetch_root_certificate(
     addr: &str,
     token: &JoinToken,
     timing: Timing,
@@ -67,7 +67,9 @@ pub(crate) async fn fetch_root_certificate(
     let channel = channel_with_tls_config(addr, timing, clock, bootstrap_client_config(clock)?)?;
     let result = CaClient::new(channel.clone()).get_root_ca(GetRootCaRequest {}).await;
     let response = result.map_err(|status| to_ca_error(addr, &status))?.into_inner();
-    crate::version::check_managers(&response, channel).await.map_err(|error| to_ca_error(addr, &error.into()))?;
+    skep_cluster_model::version::check_managers(&response, channel)
+        .await
+        .map_err(|error| to_ca_error(addr, &error.into()))?;
     let root = response.cert_pem;
     // Any additional certificate would be trusted too, although the token does not cover it.
     let is_single_certificate = CertificateDer::pem_slice_iter(&root).count() == 1;
@@ -79,7 +81,7 @@ pub(crate) async fn fetch_root_certificate(
 
 /// The parameters that a node sends to get its first certificate.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct JoinParams {
+pub struct JoinParams {
     /// The join token.
     pub token: String,
     /// The availability that the node requests.
@@ -92,7 +94,7 @@ pub(crate) struct JoinParams {
 ///
 /// # Errors
 /// If no manager could be reached, or one refused.
-pub(crate) async fn request_certificate(
+pub async fn request_certificate(
     channel: Channel,
     addr: &str,
     key: &NodeKey,
@@ -118,7 +120,7 @@ pub(crate) async fn request_certificate(
 }
 
 fn to_ca_error(addr: &str, status: &Status) -> CaError {
-    let reason = crate::transport::describe_status(status);
+    let reason = crate::describe_status(status);
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::DeadlineExceeded | Code::Cancelled => {
             CaError::Unreachable { addr: addr.to_owned(), reason }

@@ -16,7 +16,7 @@ const SECRET_LENGTH: usize = 25;
 
 /// A join token: the digest of the swarm's root certificate, and the secret for a role.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct JoinToken {
+pub struct JoinToken {
     /// Digest of the root certificate.
     pub digest: String,
     /// The secret that admits a node in one role, as a worker or as a manager.
@@ -28,7 +28,7 @@ impl JoinToken {
     ///
     /// # Errors
     /// If `text` is not a valid join token.
-    pub(crate) fn parse(text: &str) -> Result<Self, CaError> {
+    pub fn parse(text: &str) -> Result<Self, CaError> {
         let parts: Vec<&str> = text.trim().split('-').collect();
         let [prefix, format, digest, secret] = parts.as_slice() else { return Err(CaError::Token) };
         let is_base36 = |text: &str| text.bytes().all(|c| c.is_ascii_digit() || c.is_ascii_lowercase());
@@ -45,7 +45,7 @@ impl JoinToken {
     }
 
     /// Compares two tokens in constant time.
-    pub(crate) fn equals_in_constant_time(&self, other: &str) -> bool {
+    pub fn equals_in_constant_time(&self, other: &str) -> bool {
         let (expected_token, presented_token) = (self.to_string(), other);
         expected_token.len() == presented_token.len()
             && expected_token
@@ -72,19 +72,19 @@ impl fmt::Debug for JoinToken {
 ///
 /// # Errors
 /// If `root_pem` is not a PEM certificate.
-pub(crate) fn root_certificate_digest(root_pem: &[u8]) -> Result<String, CaError> {
+pub fn root_certificate_digest(root_pem: &[u8]) -> Result<String, CaError> {
     let der =
         CertificateDer::from_pem_slice(root_pem).map_err(|_| CaError::Malformed { what: "the root certificate" })?;
     Ok(digest_of_der(&der))
 }
 
 /// Like [`root_certificate_digest`], for a DER certificate.
-pub(super) fn digest_of_der(root: &CertificateDer<'_>) -> String {
+pub fn digest_of_der(root: &CertificateDer<'_>) -> String {
     encode_base36(digest(&SHA256, root).as_ref(), DIGEST_LENGTH)
 }
 
 /// A new secret of 16 random bytes.
-pub(crate) fn generate_token_secret() -> String {
+pub fn generate_token_secret() -> String {
     let mut bytes = [0; 16];
     rand::rng().fill_bytes(&mut bytes);
     encode_base36(&bytes, SECRET_LENGTH)

@@ -13,11 +13,11 @@ const KEY_BYTES: usize = 32;
 
 /// The key that a locked manager needs to decrypt its files.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct UnlockKey([u8; KEY_BYTES]);
+pub struct UnlockKey([u8; KEY_BYTES]);
 
 impl UnlockKey {
     /// Generates a new key.
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         let mut bytes = [0; KEY_BYTES];
         rand::rng().fill_bytes(&mut bytes);
         Self(bytes)
@@ -27,13 +27,13 @@ impl UnlockKey {
     ///
     /// # Errors
     /// If `text` is not a valid unlock key.
-    pub(crate) fn parse(text: &str) -> Result<Self, CaError> {
+    pub fn parse(text: &str) -> Result<Self, CaError> {
         let bytes = text.trim().strip_prefix(PREFIX).and_then(|text| STANDARD_NO_PAD.decode(text).ok());
         bytes.and_then(|bytes| bytes.try_into().ok()).map(Self).ok_or(CaError::UnlockKey)
     }
 
     /// The raw bytes of the key.
-    pub(crate) fn bytes(&self) -> &[u8] {
+    pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }

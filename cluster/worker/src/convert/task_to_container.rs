@@ -2,24 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use skep_base::interface_options::parse_interface_options;
-use skep_base::mount;
-use skep_cluster::api::MountType;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{
+use skep_cluster_api::MountType;
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{
     BlobKind, BlobReference, ContainerSpec, Device as ModelDevice, GRACE_DEFAULT_NS, HealthCheck as ModelHealthCheck,
     Mount, PortConfig, PublishMode, Resources, Task, TaskSpec, Ulimit as ModelUlimit, blob_references,
 };
 use skep_common::duration;
+use skep_net::interface_options::parse_interface_options;
 use skep_net::{PortMapping, PublishedPort};
-use skep_runtime::config::TASK_LABEL;
 use skep_runtime::config::{
     CgroupLimits, ContainerConfig, Device, DeviceRequest, EndpointConfig, HealthCheck, Limits, LogConfig, MemoryFile,
-    MountSpec, NetworkMode, RestartPolicy, Ulimit,
+    MountSpec, NetworkMode, RestartPolicy, TASK_LABEL, Ulimit,
 };
 
 use super::template::TemplateContext;
-use crate::ports;
+use crate::{mount, ports};
 
 /// The container's name: `web.1.TASKID`, or `web.NODEID.TASKID` of a global service.
 pub(crate) fn task_container_name(task: &Task) -> String {
@@ -51,7 +49,7 @@ pub(crate) fn container_config(
         init: container.init.then_some(true),
         tty: container.tty,
         stdin_open: container.open_stdin,
-        stdin_once: skep_cluster::one_off::is_one_off(&task.service_annotations),
+        stdin_once: skep_cluster_model::one_off::is_one_off(&task.service_annotations),
         labels: task_container_labels(task),
         mounts: build_mount_specs(container, &template_context)?,
         secret_env: container.secrets.iter().filter(|it| it.is_env).map(|it| it.target.clone()).collect(),
@@ -207,7 +205,7 @@ pub(crate) fn route_ports(task: &Task) -> Vec<(u16, u16)> {
     let mut ports: Vec<u16> =
         task.endpoint.route_ports.iter().filter_map(|route_port| to_nonzero_port(route_port.port)).collect();
     ports.dedup();
-    ports.into_iter().map(|port| (skep_cluster::model::dialled_port(task.id.as_str(), port), port)).collect()
+    ports.into_iter().map(|port| (skep_cluster_model::dialled_port(task.id.as_str(), port), port)).collect()
 }
 
 fn to_nonzero_port(port: u32) -> Option<u16> {
@@ -362,8 +360,9 @@ pub(crate) struct AssignedNetworkInfo {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use skep_cluster_model::{Annotations, Endpoint, NetworkAttachment, NetworkAttachmentSpec};
+
     use super::*;
-    use skep_cluster::model::{Annotations, Endpoint, NetworkAttachment, NetworkAttachmentSpec};
 
     fn task() -> Task {
         Task {

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{AssignedBlob, BlobKind, BlobReference, Task, blob_references};
 use skep_common::template::{self, Compiled, Lookup};
 
 /// The total output limit for one task's templates: each is bounded, but there can be thousands.
@@ -147,8 +147,9 @@ pub const TEMPLATE_LOOKUPS: [&str; 3] = ["secret", "config", "env"];
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use skep_cluster_model::Annotations;
+
     use super::*;
-    use skep_cluster::model::Annotations;
 
     #[test]
     fn task_templates_expand_node_service_and_task_fields() {

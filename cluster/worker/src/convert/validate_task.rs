@@ -1,10 +1,10 @@
 //! Validates a service's container spec up front. A spec that no node could run is rejected at once, so that it stops
 //! no running task.
 
-use skep_base::error::{Error, Result};
-use skep_base::interface_options::parse_interface_options;
-use skep_cluster::api::ServiceSpec;
-use skep_cluster::model::{Task, TaskSpec};
+use skep_cluster_api::ServiceSpec;
+use skep_cluster_model::{Task, TaskSpec};
+use skep_common::error::{Error, Result};
+use skep_net::interface_options::parse_interface_options;
 use skep_net::{EndpointIntent, NetworkId, NetworkRef, SandboxId, SandboxIntent};
 
 use super::task_to_container;
@@ -51,7 +51,7 @@ fn check_interfaces(task: &TaskSpec) -> Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::api::{ContainerSpec, LogDriver, Mount, MountType, NetworkAttachmentSpec, TaskSpec};
+    use skep_cluster_api::{ContainerSpec, LogDriver, Mount, MountType, NetworkAttachmentSpec, TaskSpec};
 
     use super::*;
 
@@ -60,7 +60,7 @@ mod tests {
         change(&mut task, &mut container);
         task.container = Some(container);
         let labels = [("tier".to_owned(), "web".to_owned())].into();
-        let annotations = skep_cluster::api::Annotations { name: "web".to_owned(), labels };
+        let annotations = skep_cluster_api::Annotations { name: "web".to_owned(), labels };
         let spec = ServiceSpec { task: Some(task), annotations: Some(annotations), ..ServiceSpec::default() };
         validate_container_spec(&spec).map_err(|error| error.to_string())
     }

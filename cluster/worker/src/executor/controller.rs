@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
-use skep_base::error::chain_of;
-use skep_base::host::hostname;
-use skep_cluster::api::MountedData;
-use skep_cluster::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
-use skep_cluster::model::{
+use skep_cluster_api::MountedData;
+use skep_cluster_model::executor::{ContainerObservation, Controller, ExecutorError, OpenedTunnel, TunnelOpenError};
+use skep_cluster_model::one_off::is_one_off;
+use skep_cluster_model::{
     AssignedBlob, ContainerHealth, ContainerStatus, LogLine, LogOptions, PREDEFINED_NETWORKS, PortConfig, PublishMode,
     Task, TaskCause, TaskReason, TunnelEnd, blob_references,
 };
-use skep_cluster::one_off::is_one_off;
+use skep_common::error::chain_of;
+use skep_common::procfs::hostname;
 use skep_common::sockets;
 use skep_image::Reference;
 use skep_net::SandboxId;
@@ -22,12 +22,11 @@ use skep_runtime::config::ContainerRecord;
 use skep_runtime::state::{ContainerState, HealthStatus, Status};
 use skep_runtime::{Error, Runtime, StartOptions, StopOptions, Update};
 
-use super::gpus;
 use super::volumes::{probe, task_data};
 use super::watch::{self, DirectoryWatch};
 use super::{
-    ExecutorState, from_net_error, from_runtime_error, hooks, logs, one_off, remove_container, run_on_blocking_pool,
-    run_on_own_thread, tunnel,
+    ExecutorState, from_net_error, from_runtime_error, gpus, hooks, logs, one_off, remove_container,
+    run_on_blocking_pool, run_on_own_thread, tunnel,
 };
 use crate::convert::task_to_container;
 use crate::convert::template::TemplateContext;
@@ -500,7 +499,7 @@ fn examine_mounts(
     task: &Task,
     record: &ContainerRecord,
     known: &Mutex<Option<MountedData>>,
-) -> skep_base::error::Result<MountedData> {
+) -> skep_common::error::Result<MountedData> {
     let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
     let mut data = match known.clone() {
         Some(data) if !data.has_unwritten => return Ok(data),

@@ -1,7 +1,7 @@
 //! Publishes DNS-01 records. Providers' APIs are called with skep's HTTP client.
 
 use async_trait::async_trait;
-use skep_cluster::executor::{DnsClient, DnsTiming};
+use skep_cluster_model::executor::{DnsClient, DnsTiming};
 use skep_dns01::Solver;
 use skep_http::ClientSettings;
 

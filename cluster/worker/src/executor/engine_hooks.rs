@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use skep_base::error::Result;
-use skep_cluster::executor::NodeNetwork;
-use skep_cluster::model::Resources;
-use skep_cluster::problems::Kind;
+use skep_cluster_model::Resources;
+use skep_cluster_model::executor::NodeNetwork;
+use skep_cluster_model::problem_kind::Kind;
+use skep_common::error::Result;
 use skep_net::Finding;
 
 use crate::images::ServiceImages;

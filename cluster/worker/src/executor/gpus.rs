@@ -1,7 +1,7 @@
 //! Hands out a node's GPUs as generic resources, so that the scheduler gives each to one task.
 
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{ResourceUnits, Resources, Task};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{ResourceUnits, Resources, Task};
 use skep_runtime::cdi::{DeviceRequest, Devices};
 
 /// The CDI kinds of the GPUs that a stack can reserve by `count`, each with the kind of its generic resource.

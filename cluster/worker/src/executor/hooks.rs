@@ -9,12 +9,12 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use skep_base::error::chain_of;
-use skep_base::hooks::exec_lifecycle_hooks;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{ContainerSpec, Hook};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{ContainerSpec, Hook};
+use skep_common::error::chain_of;
 use skep_common::files::{Durability, replace_with_reserve};
 use skep_runtime::ExecOptions;
+use skep_runtime::asynchronous::hooks::exec_lifecycle_hooks;
 
 use super::{ExecutorState, run_on_blocking_pool};
 use crate::convert::task_to_container::stop_grace_period_seconds;
@@ -78,7 +78,9 @@ pub(super) async fn run_pre_stop_hooks(executor: &ExecutorState, container_id: &
     }
     let started_at = Instant::now();
     let (hooks, grace) = (to_exec_options(&container.pre_stop), Duration::from_secs(grace_seconds.unsigned_abs()));
-    if let Err(error) = skep_base::hooks::run_pre_stop_hooks(&executor.runtime, container_id, hooks, grace).await {
+    if let Err(error) =
+        skep_runtime::asynchronous::hooks::run_pre_stop_hooks(&executor.runtime, container_id, hooks, grace).await
+    {
         tracing::warn!(container.id = %container_id, error = chain_of(&error), "a hook failed");
     }
     grace_seconds.saturating_sub_unsigned(started_at.elapsed().as_secs()).max(0)

@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result, chain_of};
-use skep_base::image_events::log_removal_events;
 use skep_common::ErrorKind;
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result, chain_of};
 use skep_image::{Credentials, Digest, Image, ImageId, Reference, Removed, resolve_digest};
+use skep_runtime::asynchronous::image_events::log_removal_events;
 use skep_runtime::{Runtime, Subject};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -159,7 +159,7 @@ impl ImageCollector {
                 && !self.sharing.fetch_service_images().await?.contains(&candidate.image)
             {
                 let runtime = self.runtime.clone();
-                let is_removed = run_blocking(move || remove_image(&runtime, &candidate, used_percent)).await?;
+                let is_removed = try_blocking(move || remove_image(&runtime, &candidate, used_percent)).await?;
                 self.removal_count.fetch_add(is_removed.into(), Ordering::Relaxed);
             }
         }
@@ -169,7 +169,7 @@ impl ImageCollector {
     /// Removes the images that no registry has, if they have no tag and nothing needs them.
     async fn collect_unpublished(&self, min_age: Duration) -> Result<()> {
         let (store, _collecting) = (self.runtime.images().clone(), self.collecting.lock().await);
-        let digests = run_blocking(move || Ok(store.unpublished_digests()?)).await?;
+        let digests = try_blocking(move || Ok(store.unpublished_digests()?)).await?;
         if digests.is_empty() {
             return Ok(());
         }
@@ -177,7 +177,7 @@ impl ImageCollector {
         for candidate in self.list_candidates(min_age).await? {
             if candidate.image.references.is_empty() && candidate.image.repo_digests.iter().all(is_unpublished) {
                 let (runtime, used_percent) = (self.runtime.clone(), self.read_used_percent().await?);
-                let is_removed = run_blocking(move || remove_image(&runtime, &candidate, used_percent)).await?;
+                let is_removed = try_blocking(move || remove_image(&runtime, &candidate, used_percent)).await?;
                 self.removal_count.fetch_add(is_removed.into(), Ordering::Relaxed);
             }
         }
@@ -187,7 +187,7 @@ impl ImageCollector {
     /// The disk usage in percent, of bytes or of inodes, whichever is higher.
     async fn read_used_percent(&self) -> Result<u8> {
         let path = self.runtime.images().directory().to_owned();
-        run_blocking(move || {
+        try_blocking(move || {
             let fs_stats = rustix::fs::statvfs(&path).map_err(|errno| Error::file("measure", &path)(errno.into()))?;
             let space_used_percent = used_percent(fs_stats.f_blocks, fs_stats.f_bfree, fs_stats.f_bavail);
             Ok(space_used_percent.max(used_percent(fs_stats.f_files, fs_stats.f_ffree, fs_stats.f_ffree)))
@@ -197,7 +197,7 @@ impl ImageCollector {
 
     async fn list_candidates(&self, min_age: Duration) -> Result<Vec<Candidate>> {
         let (runtime, services) = (self.runtime.clone(), self.sharing.fetch_service_images().await?);
-        run_blocking(move || {
+        try_blocking(move || {
             let store = runtime.images();
             let to_candidate = |image: Image| Some(Candidate { last_used: store.last_used_at(&image.id)?, image });
             let images = store.list()?.into_iter().filter_map(to_candidate).collect();

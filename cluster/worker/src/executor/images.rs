@@ -11,10 +11,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_base::error::{Error, chain_of};
-use skep_cluster::api::{self, ImagePlaces, TellImagesRequest};
-use skep_cluster::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf};
+use skep_cluster_api::{self as api, ImagePlaces, TellImagesRequest};
+use skep_cluster_model::executor::{Effort, ExecutorError, ImagePeer, ImagePeers, ImageShelf};
 use skep_common::ErrorKind;
+use skep_common::error::{Error, chain_of};
 use skep_image::{
     Digest, ImageStore, IndexVersion, LayerEvent, Neighbour, OwnImage, Platform, Progress, PullOptions, StoreError,
     list_local_only_images, open_blob_for_peer, pin_tag_to_digest,

@@ -4,7 +4,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use skep_cluster::executor::ExecutorError;
+use skep_cluster_model::executor::ExecutorError;
 use tokio::sync::Semaphore;
 
 use super::run_on_blocking_pool;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_cluster::model::ListenedPort;
+use skep_cluster_model::ListenedPort;
 use skep_common::sockets::{is_listened_on, listened_ports};
 use skep_net::{HeldPorts, HostPort, NodeIntent, PortProtocol, PublishedPort};
 

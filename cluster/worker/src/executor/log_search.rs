@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use futures::stream::{self, BoxStream, select_all};
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
-use skep_base::time::timestamp;
-use skep_cluster::api::{LogMessage, LogOrigin, LogSearch};
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{LogOptions, Task};
+use skep_cluster_api::{LogMessage, LogOrigin, LogSearch};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::time::timestamp;
+use skep_cluster_model::{LogOptions, Task};
 use skep_runtime::{LineJoiner, LogEntry, LogFilter, LogOwner, LogPattern, LogQuery, LogSink, LogStream};
 use tokio::sync::mpsc;
 
@@ -27,7 +27,7 @@ const PART_BYTES: usize = 16 << 10;
 
 pub(super) type Batch = Result<Vec<LogMessage>, ExecutorError>;
 
-/// See [`skep_cluster::executor::Executor::search_logs`]. Dropping the stream ends the search.
+/// See [`skep_cluster_model::executor::Executor::search_logs`]. Dropping the stream ends the search.
 pub(super) fn search_logs(
     executor: Arc<ExecutorState>,
     search: LogSearch,

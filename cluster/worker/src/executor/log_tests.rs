@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, LazyLock, Mutex};
 
-use skep_cluster::executor::Executor;
-use skep_cluster::model::Task;
+use skep_cluster_model::Task;
+use skep_cluster_model::executor::Executor;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Instrument};
 

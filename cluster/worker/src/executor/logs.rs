@@ -5,11 +5,10 @@ use std::sync::Arc;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
-use skep_base::streams;
-use skep_base::time::timestamp;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{LogLine, LogOptions, LogStream, Task};
-use skep_runtime::{LogEntry, LogReader};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::time::timestamp;
+use skep_cluster_model::{LogLine, LogOptions, LogStream, Task};
+use skep_runtime::{LogEntry, LogReader, asynchronous};
 
 use super::{ExecutorState, from_engine_error, from_runtime_error, run_on_blocking_pool};
 
@@ -30,7 +29,7 @@ pub(super) fn stream_task_entries(
 ) -> BoxStream<'static, Result<LogEntry, ExecutorError>> {
     let open_future = run_on_blocking_pool(move || open_log_reader(&executor, &task, &options));
     let entries = stream::once(open_future)
-        .map_ok(|reader| stream::iter(reader.map(streams::logs)).flatten().map_err(from_engine_error));
+        .map_ok(|reader| stream::iter(reader.map(asynchronous::logs)).flatten().map_err(from_engine_error));
     entries.try_flatten().boxed()
 }
 

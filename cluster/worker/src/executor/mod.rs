@@ -39,19 +39,18 @@ use std::time::Instant;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use skep_base::error::{Error, chain_of};
-use skep_base::host::{hostname, load_balancer, memory_bytes};
-use skep_cluster::executor::{
+use skep_cluster_model::executor::{
     AcmeClient, Controller, Executor, ExecutorError, ImagePeers, ImageShelf, NetworkConfigResult, NodeNetwork,
     Upgrader, Usage,
 };
-use skep_cluster::model::{
+use skep_cluster_model::{
     AssignedNetwork, NetworkId, NetworkReport, NodeDescription, Platform, Resources, Task, TaskId,
 };
 use skep_common::blocking::run_blocking;
+use skep_common::error::{Error, chain_of};
 use skep_common::limits::NANO_CPUS_PER_CPU;
 use skep_common::parallel;
-use skep_common::procfs::{self, processor_count};
+use skep_common::procfs::{self, hostname, memory_total_bytes, processor_count};
 use skep_http::ClientSettings;
 use skep_net::{Finding, HeldPorts, NodeIntent};
 use skep_runtime::config::TASK_LABEL;
@@ -448,12 +447,12 @@ impl Executor for NodeExecutor {
                 platform: Some(Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() }),
                 resources: Some(Resources {
                     nano_cpus: cpu_count.saturating_mul(NANO_CPUS_PER_CPU),
-                    memory_bytes: i64::try_from(memory_bytes()).unwrap_or(i64::MAX),
+                    memory_bytes: i64::try_from(memory_total_bytes()).unwrap_or(i64::MAX),
                     ..generic_resources
                 }),
                 engine_version: VERSION.to_owned(),
                 engine_labels,
-                load_balancer: load_balancer(state.runtime.net()).to_owned(),
+                load_balancer: state.runtime.net().load_balancer().name().to_owned(),
                 devices: devices.into_iter().map(str::to_owned).collect(),
                 keeps_source: true,
                 underlay_mtu: underlay.underlay_mtu.unwrap_or(0),
@@ -488,11 +487,11 @@ impl Executor for NodeExecutor {
         .await
     }
 
-    async fn measure_health(&self) -> Option<skep_cluster::api::NodeHealth> {
+    async fn measure_health(&self) -> Option<skep_cluster_api::NodeHealth> {
         Some(self.health.lock().await.measure(&self.state).await)
     }
 
-    async fn find_problems(&self, tasks: Vec<Arc<Task>>) -> Option<Vec<skep_cluster::executor::Finding>> {
+    async fn find_problems(&self, tasks: Vec<Arc<Task>>) -> Option<Vec<skep_cluster_model::executor::Finding>> {
         Some(self.health.lock().await.find_problems(&self.state, self.engine.clone(), tasks).await)
     }
 
@@ -570,15 +569,15 @@ impl Executor for NodeExecutor {
         self.state.pulls.sharing.set_peers(peers);
     }
 
-    fn volume_host(&self) -> Option<Arc<dyn skep_cluster::executor::VolumeHost>> {
+    fn volume_host(&self) -> Option<Arc<dyn skep_cluster_model::executor::VolumeHost>> {
         Some(self.volumes.clone())
     }
 
-    fn webhook_sender(&self) -> Option<Arc<dyn skep_cluster::executor::WebhookSender>> {
+    fn webhook_sender(&self) -> Option<Arc<dyn skep_cluster_model::executor::WebhookSender>> {
         Some(self.webhooks.clone())
     }
 
-    fn dns_client(&self) -> Option<Arc<dyn skep_cluster::executor::DnsClient>> {
+    fn dns_client(&self) -> Option<Arc<dyn skep_cluster_model::executor::DnsClient>> {
         Some(self.dns.clone())
     }
 
@@ -599,9 +598,9 @@ impl Executor for NodeExecutor {
 
     fn search_logs(
         &self,
-        search: &skep_cluster::api::LogSearch,
+        search: &skep_cluster_api::LogSearch,
         tasks: &[Arc<Task>],
-        options: &skep_cluster::model::LogOptions,
+        options: &skep_cluster_model::LogOptions,
     ) -> Option<futures::stream::BoxStream<'static, log_search::Batch>> {
         Some(log_search::search_logs(Arc::clone(&self.state), search.clone(), tasks.to_vec(), options.clone()))
     }

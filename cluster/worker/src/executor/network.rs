@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
-use skep_base::error::chain_of;
-use skep_cluster::executor::{ExecutorError, NetworkConfigResult, NodeNetwork};
-use skep_cluster::model::{self, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
+use skep_cluster_model::executor::{ExecutorError, NetworkConfigResult, NodeNetwork};
+use skep_cluster_model::{self as model, AssignedNetwork, NetworkEndpoint, NetworkKey, NetworkReport, NetworkService};
+use skep_common::error::chain_of;
 use skep_common::keyed_map::{Keyed, KeyedSet};
 use skep_net::{
     Balance, EncryptedPeer, Endpoints, Error, HostPort, Net, NetworkDriver, NetworkId, NetworkSpec, NodeIntent,
@@ -451,7 +451,7 @@ fn to_service_intent(service: &NetworkService) -> Result<ServiceIntent, Executor
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::model::NetworkTables;
+    use skep_cluster_model::NetworkTables;
 
     use super::super::MAX_REMEMBERED_FAILURES;
     use super::*;

@@ -1,4 +1,4 @@
-//! The node's side of a [one-off task](skep_cluster::one_off): its container runs only while its client's tunnel is open.
+//! The node's side of a one-off task: its container runs only while its client's tunnel is open.
 //!
 //! The agent tracks the clients that are attached to one-off tasks only in memory. After a restart it has no attached clients, so it stops
 //! the one-off containers that are still running.
@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::executor::{Attended, ExecutorError, OpenedTunnel, TunnelOpenError};
-use skep_cluster::model::{Task, TaskId};
+use skep_cluster_model::executor::{Attended, ExecutorError, OpenedTunnel, TunnelOpenError};
+use skep_cluster_model::{Task, TaskId};
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result, chain_of};
 use skep_runtime::{Ahead, Attach, Peer, Runtime, Session};
 use tokio::sync::watch;
 
@@ -77,7 +77,7 @@ impl Drop for Attachment {
 impl Attended for Attachment {
     async fn signal(&self, number: i32) {
         let Some(peer) = self.peer.clone() else { return };
-        if let Err(error) = run_blocking(move || Ok(peer.signal(number)?)).await {
+        if let Err(error) = try_blocking(move || Ok(peer.signal(number)?)).await {
             tracing::debug!(%error, number, "cannot forward the signal to the one-off task");
         }
     }
@@ -95,7 +95,7 @@ pub(super) async fn attach_and_start(
         Err(error) => error,
     };
     let runtime = executor.runtime.clone();
-    let exit_code = run_blocking(move || Ok(runtime.record(&container)?.1.exit_code)).await;
+    let exit_code = try_blocking(move || Ok(runtime.record(&container)?.1.exit_code)).await;
     Err(TunnelOpenError { message: chain_of(&error), exit_code: exit_code.unwrap_or(1).max(1) })
 }
 
@@ -103,7 +103,7 @@ async fn open_tunnel(executor: &ExecutorState, task: &TaskId, container: String,
     let (runtime, clients) = (executor.runtime.clone(), &executor.one_off_clients);
     let attach_options = Attach { stdin, stdout: true, stderr: true };
     let Ahead::Awaited(pending_attach) =
-        run_blocking(move || Ok(runtime.attach_ahead(&container, attach_options)?)).await?
+        try_blocking(move || Ok(runtime.attach_ahead(&container, attach_options)?)).await?
     else {
         return Err(Error::conflict("the one-off task has lost its client, and is stopping"));
     };

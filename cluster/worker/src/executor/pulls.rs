@@ -6,26 +6,24 @@
 //! must be local.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, io, thread};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
-use skep_base::error::chain_of;
-use skep_base::image_events::pull_and_log_event;
-use skep_cluster::executor::{Effort, ExecutorError};
-use skep_cluster::traces::{TRACED, traced};
+use skep_cluster_model::executor::{Effort, ExecutorError};
+use skep_cluster_model::traces::{TRACED, traced};
 use skep_common::ErrorKind;
+use skep_common::error::chain_of;
 use skep_image::{
     Credentials, ImageId, NoProgress, Progress, PullError, PullOptions, Reference, StoreError, UnpackError,
     pin_tag_to_digest,
 };
 use skep_runtime::Runtime;
+use skep_runtime::asynchronous::image_events::pull_and_log_event;
 use tokio::time::Instant;
 use tracing::field::Empty;
 

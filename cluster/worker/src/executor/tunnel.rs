@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use skep_base::blocking::run_blocking;
-use skep_base::error::chain_of;
-use skep_cluster::executor::{Attended, Duplex, OpenedTunnel, TunnelOpenError};
-use skep_cluster::model::{LOOPBACK_ONLY, PORT_REFUSED, Task, TunnelEnd, TunnelProgram};
+use skep_cluster_model::executor::{Attended, Duplex, OpenedTunnel, TunnelOpenError};
+use skep_cluster_model::{LOOPBACK_ONLY, PORT_REFUSED, Task, TunnelEnd, TunnelProgram};
+use skep_common::blocking::try_blocking;
+use skep_common::error::chain_of;
 use skep_runtime::{Attach, ContainerDetails, Error, ExecOptions, Owner, Peer, Placement, Session};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
@@ -173,7 +173,7 @@ struct SessionProcess(Peer);
 impl Attended for SessionProcess {
     async fn signal(&self, number: i32) {
         let signal_target = self.0.clone();
-        if let Err(error) = run_blocking(move || Ok(signal_target.signal(number)?)).await {
+        if let Err(error) = try_blocking(move || Ok(signal_target.signal(number)?)).await {
             tracing::debug!(%error, number, "cannot forward the signal to the container process");
         }
     }

@@ -123,8 +123,9 @@ fn spawn_event_reader(watcher_state: &Arc<Shared>) -> io::Result<()> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     #[tokio::test]
     async fn directory_watch_wakes_when_file_is_replaced() {

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use reqwest::Url;
-use skep_cluster::executor::{WebhookRequest, WebhookResponse, WebhookSender};
+use skep_cluster_model::executor::{WebhookRequest, WebhookResponse, WebhookSender};
 use skep_common::human::ellipsis;
 use skep_http::ClientSettings;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_base::error::{Error, Result};
+use skep_common::error::{Error, Result};
 use skep_image::{Image, Reference};
 
 use super::ServiceImages;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use skep_cluster::api::{Mount as ApiMount, MountType};
+use skep_cluster_api::{Mount as ApiMount, MountType};
 use skep_common::mount_point::normalised;
 use skep_common::names;
 use skep_runtime::config::{MountSpec as RuntimeMount, MountType as RuntimeMountType};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{ContainerSpec, Mount, MountType};
+use skep_cluster_api::{ContainerSpec, Mount, MountType};
 use skep_common::mount_point::normalised;
 
 use super::MountSpec;

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use skep_cluster::executor::ProxyEntries;
-use skep_cluster::model::NetworkEndpoint;
+use skep_cluster_model::NetworkEndpoint;
+use skep_cluster_model::executor::ProxyEntries;
 use skep_common::keyed_map::KeyedSet;
 use skep_proxy::Update;
 use skep_proxy::process::Ports;
@@ -168,7 +168,7 @@ mod tests {
     }
 
     fn backends(service: &str, addresses: &[u8]) -> Arc<Entry> {
-        let port = skep_cluster::model::dialled_port("task", 8080);
+        let port = skep_cluster_model::dialled_port("task", 8080);
         let task = |last: &u8| Task { id: "task".to_owned(), address: ([10, 0, 0, *last], port).into() };
         let tasks = addresses.iter().map(task).collect();
         Arc::new(Entry::Backends(Backends { service_id: service.to_owned(), port: 80, tasks }))

@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
-use skep_cluster::executor::ProxyEntries;
+use skep_cluster_model::executor::ProxyEntries;
 use skep_common::procfs::{self, ProcessStat};
 use skep_proxy::process::{COMMAND, Client, Status, socket_directory, socket_path};
 use skep_runtime::Roots;

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use skep_cluster::executor::ProxyEntries;
+use skep_cluster_model::executor::ProxyEntries;
 use skep_common::human::ellipsis;
 use skep_net::PortProtocol;
 use skep_proxy::process::{Client, Ports, error_log_path, listen};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use skep_cluster::executor::NodeNetwork;
+use skep_cluster_model::executor::NodeNetwork;
 use skep_proxy::process::Client;
 use skep_runtime::{Roots, Runtime};
 use tokio::sync::Notify;

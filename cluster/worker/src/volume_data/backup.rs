@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::api::{BackupConsistency, BackupPolicy, CatalogEntry, DataIdentity};
-use skep_cluster::catalog::{self, BackupRequest, Selection};
+use skep_cluster_api::{BackupConsistency, BackupPolicy, CatalogEntry, DataIdentity};
+use skep_cluster_model::catalog::{self, BackupRequest, Selection};
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::files::{self, Durability};
 use skep_common::procfs::boot_id;
 use skep_runtime::{Runtime, VolumeGuard, VolumeOperation};

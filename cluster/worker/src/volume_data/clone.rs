@@ -6,8 +6,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use skep_base::error::{Error, Result};
 use skep_common::ErrorKind;
+use skep_common::error::{Error, Result};
 use skep_runtime::{FrozenVolume, Runtime, StagingVolume};
 use skep_volumes::{Pass, Progress, clone_tree};
 

@@ -5,14 +5,14 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_base::error::{Error, Result, chain_of};
-use skep_base::host::hostname;
-use skep_cluster::api::{
+use skep_cluster_api::{
     BackupConsistency, BackupPolicy, BackupRetention, CatalogEntry, CheckReport, ListCatalogResponse, RestoreItem,
     SnapshotRemoval, StartRestoreResponse,
 };
-use skep_cluster::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_cluster_model::catalog::{BackupRequest, RestoreQuery, Selection, Snapshot};
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::input;
+use skep_common::procfs::hostname;
 use skep_runtime::config::ContainerConfig;
 use skep_runtime::{Runtime, Volumes};
 use skep_volumes::{Access, Pass, Progress, export_tree, import_tree};

@@ -3,6 +3,7 @@
 //! The backup helper's standard input is a socket that carries one JSON message per line, in both directions. Secrets reach the helper only
 //! through this socket.
 
+use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
-use std::{ffi::OsString, fs, thread};
+use std::{fs, thread};
 
 use jiff::Timestamp;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -129,7 +130,7 @@ fn execute(
         }
         (Request::BackUp { source, is_live, name, parent, tags, time }, Some(repository)) => {
             let copy_pass = if is_live { Pass::Live } else { Pass::Final };
-            let new_snapshot = NewSnapshot { name, hostname: skep_base::host::hostname(), tags, time };
+            let new_snapshot = NewSnapshot { name, hostname: skep_common::procfs::hostname(), tags, time };
             outcome.snapshots.push(repository.back_up_after(
                 parent.as_deref(),
                 Path::new(&source),

@@ -3,8 +3,8 @@
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
-use skep_base::error::{Error, Result, chain_of};
 use skep_common::duration::parse_positive_nanoseconds;
+use skep_common::error::{Error, Result, chain_of};
 use skep_runtime::state::{HealthStatus, Status};
 use skep_runtime::{ExecOptions, Output, OutputDecoder, Runtime, Session, VolumeUser};
 use skep_volumes::Progress;

@@ -1,11 +1,11 @@
 //! Reads and writes a volume's data identity: the ID and generation that link its contents to backup snapshots. The rules for choosing
-//! these values are in [`skep_cluster::catalog`].
+//! these values are in [`skep_cluster_model::catalog`].
 
 use serde::{Deserialize, Serialize};
-use skep_base::error::Result;
-use skep_base::host::hostname;
-use skep_cluster::api::{BackupWriter, DataIdentity, OriginPosition};
+use skep_cluster_api::{BackupWriter, DataIdentity, OriginPosition};
+use skep_common::error::Result;
 use skep_common::names;
+use skep_common::procfs::hostname;
 use skep_runtime::{StagingVolume, StoredIdentity, Volumes};
 
 /// A [`DataIdentity`] as JSON, on disk and in a move.

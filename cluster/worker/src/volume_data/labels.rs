@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use skep_cluster::api::RestoreItem;
+use skep_cluster_api::RestoreItem;
 
 use super::OWNER_LABELS;
 

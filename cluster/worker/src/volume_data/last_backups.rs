@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use skep_base::error::Result;
-use skep_cluster::api::CatalogEntry;
-use skep_cluster::catalog::Snapshot;
+use skep_cluster_api::CatalogEntry;
+use skep_cluster_model::catalog::Snapshot;
+use skep_common::error::Result;
 use skep_common::files::{self, Durability, FileLock};
 use skep_runtime::Runtime;
 

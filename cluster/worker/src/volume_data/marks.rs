@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::executor::KeptVolumes;
+use skep_cluster_model::executor::KeptVolumes;
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::files::{self, Durability};
 use skep_runtime::{Runtime, Volume};
 

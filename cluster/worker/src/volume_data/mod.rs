@@ -19,8 +19,8 @@ pub(crate) mod verify;
 
 use std::sync::atomic::Ordering;
 
-use skep_base::error::{Error, Result};
 use skep_common::ErrorKind;
+use skep_common::error::{Error, Result};
 use skep_volumes::Progress;
 
 pub use commands::{

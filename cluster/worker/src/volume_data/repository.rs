@@ -11,10 +11,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_base::error::{Error, Result};
-use skep_cluster::api::{BackupWriter, CatalogEntry, CheckReport, SnapshotRemoval};
-use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, SKEP_TAG, Selection, SnapshotPlan};
+use skep_cluster_api::{BackupWriter, CatalogEntry, CheckReport, SnapshotRemoval};
+use skep_cluster_model::catalog::{self, BackupRequest, RestoreQuery, SKEP_TAG, Selection, SnapshotPlan};
 use skep_common::ErrorKind;
+use skep_common::error::{Error, Result};
 use skep_volumes::{Access, CheckOptions, Pass, Progress, Snapshot};
 
 use super::helper::{HELPER_COMMAND, Outcome, PROGRESS_INTERVAL, Request, Response, send_message};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use skep_base::error::{Error, Result};
-use skep_cluster::api::{CatalogEntry, RestoreItem};
-use skep_cluster::catalog;
+use skep_cluster_api::{CatalogEntry, RestoreItem};
+use skep_cluster_model::catalog;
+use skep_common::error::{Error, Result};
 use skep_common::files::{self, Durability};
 use skep_runtime::{StagingVolume, VolumeOperation, Volumes};
 

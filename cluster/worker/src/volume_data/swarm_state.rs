@@ -4,8 +4,8 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use skep_base::error::{Error, Result};
-use skep_cluster::catalog::{self, BackupRequest, RestoreQuery, Selection};
+use skep_cluster_model::catalog::{self, BackupRequest, RestoreQuery, Selection};
+use skep_common::error::{Error, Result};
 use skep_common::files::{self, Durability};
 use skep_runtime::Volumes;
 use skep_volumes::{Access, Pass, Progress};

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_base::error::{Error, Result};
-use skep_cluster::api::RestoreItem;
+use skep_cluster_api::RestoreItem;
+use skep_common::error::{Error, Result};
 use skep_runtime::config::{ContainerConfig, HealthCheck, LogConfig, MountSpec, MountType, NetworkMode};
 use skep_runtime::{LogOptions, Runtime, StartOptions, VolumeOperation};
 use skep_volumes::Progress;

@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn volume_record_from_another_release_is_read_without_loss() {
-        formats::read::<VolumeRecord>(include_str!("../../tests/formats/volume.json"));
+        formats::read::<VolumeRecord>(include_str!("../../../tests/formats/volume.json"));
     }
 
     #[test]

@@ -36,10 +36,8 @@ fn spawn_blocking_is_called_only_from_allowlisted_wrapper_modules() {
     assert_only_in(
         "",
         r"task::(\{[^}]*)?spawn_blocking",
-        &["runtime/common/src/blocking.rs", "cluster/src/{env,raft/files}.rs"],
+        &["runtime/common/src/blocking.rs", "cluster/{model/src/env,store/src/raft/files}.rs"],
     );
-    // The function in `cli/base` is an adapter for the engine's error type.
-    assert_only_in("", r"fn (run_blocking|blocking<)", &["{runtime/common,cli/base}/src/blocking.rs", "cluster/src/"]);
 }
 
 #[test]

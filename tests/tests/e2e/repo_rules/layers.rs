@@ -1,43 +1,11 @@
 //! Which crates and modules may use which others, as ARCHITECTURE.md states it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::{assert_only_in, code, is_test, members, read, sources};
-
-/// Each crate's folder and the workspace crates that it depends on, without `skep-`.
-const DEPENDENCIES: &[(&str, &str)] = &[
-    ("runtime/common", ""),
-    ("net/roots", ""),
-    ("net/http", "common"),
-    ("net/routes", "common"),
-    ("net/dns01", "common http"),
-    ("net/traefik", "common routes"),
-    ("net/proxy", "common routes"),
-    ("net", "common"),
-    ("image", "common http"),
-    ("runtime/volumes", "common http image"),
-    ("runtime", "common http image net"),
-    ("cluster/api", "common routes"),
-    ("cluster", "cluster-api common routes"),
-    ("cli/base", "cluster common image net runtime"),
-    ("image/builder", "common image runtime"),
-    ("image/buildkit", "base builder common image runtime"),
-    ("cli/compose", "common routes"),
-    ("cli/docker-types", "base cluster common image"),
-    ("cli/worker", "base cluster common dns01 http image net proxy routes runtime volumes"),
-    (
-        "cli/engine",
-        "base builder buildkit cluster common compose docker-types http image net proxy routes runtime traefik volumes worker",
-    ),
-    ("cli/client", "common compose"),
-    ("cli/api", "common engine image runtime"),
-    ("cli/dashboard", "api common engine image runtime"),
-    ("cli", "api client common compose dashboard engine http image net runtime"),
-    ("tests/support", ""),
-    ("tests", "test-support"),
-];
+use super::{alternatives, assert_only_in, code, is_test, members, read, sources};
 
 fn manifest(member: &str) -> toml::Value {
     toml::from_str(&read(&format!("{member}/Cargo.toml"))).unwrap()
@@ -54,37 +22,49 @@ fn workspace_dependencies(member: &str) -> BTreeSet<String> {
     names.filter_map(|name| name.strip_prefix("skep-")).map(str::to_owned).collect()
 }
 
+fn package_name(member: &str) -> String {
+    manifest(member)["package"]["name"].as_str().unwrap().replace("skep-", "")
+}
+
+/// Cargo forbids only cycles. Each pair has the crates that must not depend, directly or not, on the crates of the second path.
+const INDEPENDENT: [(&str, &str); 7] = [
+    ("{runtime,image,net,cluster}", "cli"),
+    ("{runtime,image,net,cli/docker-types,cli/compose,cli/client}", "cluster"),
+    ("cluster/agent", "cluster/{manager,store}"),
+    ("cluster/manager", "cluster/agent"),
+    ("cluster/worker", "cluster/{agent,manager}"),
+    // Only the worker reaches the kernel.
+    ("cluster/{api,model,transport,store,agent,manager,sim}", "{image,cluster/worker,runtime/volumes}"),
+    ("net", "image"),
+];
+
 #[test]
-fn crates_depend_only_on_lower_layers() {
-    let listed = DEPENDENCIES.iter().map(|(member, _)| *member);
-    assert_eq!(listed.map(str::to_owned).collect::<BTreeSet<_>>(), BTreeSet::from_iter(members()));
-    for (member, allowed) in DEPENDENCIES {
-        let allowed: BTreeSet<String> = allowed.split_whitespace().map(str::to_owned).collect();
-        assert_eq!(workspace_dependencies(member), allowed, "{member}");
+fn independent_crates_stay_independent() {
+    let crates: BTreeMap<String, (String, BTreeSet<String>)> =
+        members().into_iter().map(|it| (package_name(&it), (it.clone(), workspace_dependencies(&it)))).collect();
+    let is_in = |member: &str, paths: &str| alternatives(paths).iter().any(|path| member.starts_with(path));
+    for (users, forbidden) in INDEPENDENT {
+        for (name, (user, _)) in crates.iter().filter(|(_, (member, _))| is_in(member, users)) {
+            let mut pending = BTreeSet::from([name]);
+            while let Some(name) = pending.pop_first() {
+                let (member, dependencies) = &crates[name];
+                assert!(!is_in(member, forbidden), "{user} depends on {member}");
+                pending.extend(dependencies);
+            }
+        }
     }
 }
 
 #[test]
 fn architecture_map_shows_every_crate_above_its_dependencies() {
     let page = read("ARCHITECTURE.md");
-    let map = page.split("```").nth(1).unwrap().split_whitespace();
+    let map = page.split_once("\n## Crates").unwrap().1.split("```").nth(1).unwrap().split_whitespace();
     let mut lower = BTreeSet::new();
     for member in map.rev().filter_map(|token| token.strip_suffix('/')) {
         assert!(workspace_dependencies(member).is_subset(&lower), "{member} depends on a crate above it");
-        lower.insert(manifest(member)["package"]["name"].as_str().unwrap().replace("skep-", ""));
+        lower.insert(package_name(member));
     }
     assert_eq!(lower.len(), members().iter().filter(|member| !member.starts_with("tests")).count());
-}
-
-/// `BuildKit::build`, `BuildRelay::server` and `ImageLoader` have the engine's error type.
-/// `BuildTarget::Directory` needs the extractor of `cp`.
-#[test]
-fn buildkit_crate_imports_only_allowlisted_items_from_base_and_runtime_crates() {
-    let allowed = ["skep_base::blocking::run_blocking", "skep_base::error", "skep_runtime::unpack_to_host_path"];
-    let import = Regex::new(r"skep_(base|runtime)(::[a-z_]+)*").unwrap();
-    let code: String = sources("image/buildkit").iter().map(|path| code(path)).collect();
-    let imports: BTreeSet<&str> = import.find_iter(&code).map(|path| path.as_str()).collect();
-    assert_eq!(imports, BTreeSet::from(allowed));
 }
 
 #[test]
@@ -112,16 +92,11 @@ fn cli_api_and_dashboard_access_runtime_directly_only_in_allowlisted_files() {
             // `skep oci` has no engine.
             "cli/src/{commands/oci/,terminal/child.rs}",
             // These set up their own process.
-            "cli/src/{rootless,commands/agent,commands/api,commands/completion/names}.rs",
+            "cli/src/{rootless,commands/agent/mod,commands/api,commands/completion/names}.rs",
             // This checks the host's AppArmor and SELinux.
             "cli/src/install/kernel.rs",
         ],
     );
-}
-
-#[test]
-fn executor_trait_is_implemented_only_in_the_worker_crate() {
-    assert_only_in("{cli,cluster}/", r"impl (\w+::)*Executor for", &["cli/worker/"]);
 }
 
 /// `make test-all PART=macos` compiles the client. This finds the usual mistakes without that toolchain.
@@ -148,48 +123,81 @@ fn client_crates_have_no_linux_only_dependencies() {
     }
 }
 
-/// The top-level modules of a crate, lowest layer first. A module imports only from its own layer, whose members are joined by `+`, and
-/// from lower ones.
-const LAYERS: [(&str, &str); 4] = [
-    ("net", "model+error files kernel host state dns ports plan reconcile node+net"),
+/// The modules of a crate, lowest layer first. A module imports only from its own layer, whose members are joined by `+`, and from lower
+/// ones. A file belongs to the longest path that is listed.
+const LAYERS: [(&str, &str); 5] = [
+    ("net", "model+error interface_options files kernel host state dns ports plan reconcile node+net"),
     (
         "runtime",
-        "error_chain kernel error files shim_log cdi records migrate previous_release shim_releases watch follow events logs+launch rootless docker_paths streams copy \
-         lifecycle shim oci runtime reexec",
+        "error_chain kernel error files shim_log cdi records migrate previous_release shim_releases watch follow events logs+launch rootless \
+         docker_paths streams copy lifecycle shim oci runtime reexec asynchronous",
     ),
-    ("cli/worker", "agent_lock installation ports convert images volume_data proxy executor"),
+    (
+        "cluster/manager",
+        "usage logs images routes status::node_reports dispatcher volumes::inventory reconciler ca one_off allocator scheduler orchestrator \
+         releases volumes status control+volumes::calls+routes::calls+releases::calls+releases::driver+status::calls+status::driver leader",
+    ),
+    ("cluster/worker", "agent_lock installation mount ports convert images volume_data proxy executor"),
     (
         "cli/engine",
-        "time host filters mount release reconnect engine agent client previous_release convert advertised firewall host_checks blobs logins log_details volumes \
-         networks images streams containers volume_data usage info nodes services compose maintenance+usage_history swarm_volumes proxy stacks swarm events migrate uninstall reexec",
+        "time filters reconnect engine agent client previous_release convert \
+         host host::properties host::advertised host::firewall host::checks host::logins host::log_details host::volumes host::networks \
+         host::images host::streams host::containers host::volume_data host::usage host::info host::compose host::proxy host::events \
+         swarm::blobs swarm::nodes swarm::services swarm::maintenance+swarm::usage_history swarm::volumes swarm::stacks swarm \
+         installation reexec",
     ),
 ];
 
-/// Any module may add methods to its crate's handle.
-const HANDLES: [&str; 2] = ["crate::net::Net;", "crate::runtime::Runtime;"];
+/// The imports that run upward, each by the start of its file's path.
+const UPWARD_IMPORTS: [(&str, &str); 3] = [
+    // Any module may add methods to its crate's handle.
+    ("net/", "net::Net"),
+    ("runtime/", "runtime::Runtime"),
+    // The specs of a release count as users of their volumes before they are stored.
+    ("cluster/manager/src/volumes/inventory/", "releases::"),
+];
+
+/// The paths within its own crate that a file imports or names. `module` is the file's own path.
+fn used_paths(module: &str, code: &str) -> Vec<String> {
+    static PATH: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(crate::|(?:super::)+)((?:\w+::)*)(\{[^}]*|\w+)").unwrap());
+    let mut paths = Vec::new();
+    for found in PATH.captures_iter(code) {
+        let levels_up = if &found[1] == "crate::" { usize::MAX } else { found[1].matches("super").count() };
+        let segments = Vec::from_iter(module.split("::"));
+        let ancestor: String =
+            segments[..segments.len().saturating_sub(levels_up)].iter().flat_map(|it| [*it, "::"]).collect();
+        let names = found[3].trim_start_matches('{').split(',').filter_map(|name| name.split_whitespace().next());
+        paths.extend(names.map(|name| format!("{ancestor}{}{name}", &found[2])));
+    }
+    paths
+}
 
 #[test]
 fn modules_import_only_from_lower_layers() {
     let mut violations = Vec::new();
     for (member, layers) in LAYERS {
-        let layer = |module: &str| layers.split(' ').position(|layer| layer.split('+').any(|name| name == module));
+        let layer = |path: &str| {
+            let modules = layers
+                .split(' ')
+                .enumerate()
+                .flat_map(|(index, layer)| layer.split('+').map(move |name| (index, name)));
+            let enclosing = modules.filter(|(_, name)| format!("{path}::").starts_with(&format!("{name}::")));
+            enclosing.max_by_key(|(_, name)| name.len()).map(|(index, _)| index)
+        };
         let root = format!("{member}/src");
-        for path in sources(&root).iter().filter(|path| !is_test(path) && !path.ends_with("/properties.rs")) {
-            let module = path[root.len() + 1..].split(['/', '.']).next().unwrap();
+        for path in sources(&root).iter().filter(|path| !is_test(path) && !path.ends_with("plan/properties.rs")) {
+            let module = path[root.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod").replace('/', "::");
             if module == "lib" {
                 continue;
             }
-            let module_layer = layer(module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
-            let imports = code(path);
-            let code = HANDLES.iter().fold(imports, |code, handle| code.replace(handle, ""));
-            for rest in code.split("crate::").skip(1) {
-                let imported = match rest.strip_prefix('{') {
-                    Some(list) => list.split('}').next().unwrap(),
-                    None => rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap(),
-                };
-                let higher =
-                    imported.split(',').map(str::trim).filter(|name| layer(name).is_some_and(|it| it > module_layer));
-                violations.extend(higher.map(|name| format!("{path} imports crate::{name}")));
+            let own_layer = layer(&module).unwrap_or_else(|| panic!("{path}: add {module} to LAYERS"));
+            for used in used_paths(&module, &code(path)) {
+                let is_listed =
+                    UPWARD_IMPORTS.iter().any(|(file, import)| path.starts_with(file) && used.starts_with(import));
+                if layer(&used).is_some_and(|it| it > own_layer) && !is_listed {
+                    violations.push(format!("{path} imports crate::{used}"));
+                }
             }
         }
     }
@@ -197,10 +205,7 @@ fn modules_import_only_from_lower_layers() {
 }
 
 #[test]
-fn cli_crate_does_not_use_tonic_or_cluster_crate() {
-    for path in sources("cli") {
-        for name in ["tonic", "skep_cluster"] {
-            assert!(!read(&path).contains(name), "{path} mentions {name}: use the engine's Docker API types instead");
-        }
-    }
+fn used_paths_are_resolved_from_the_crate_and_from_parents() {
+    let code = "use crate::a::{B, c as d};\nuse super::{e, F};\nsuper::super::g::h();";
+    assert_eq!(used_paths("x::y::z", code), ["a::B", "a::c", "x::y::e", "x::y::F", "x::g::h"]);
 }

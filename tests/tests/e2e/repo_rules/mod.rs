@@ -71,7 +71,7 @@ fn strip_tests_and_comments(source: &str) -> String {
 }
 
 fn is_test(path: &str) -> bool {
-    path.contains("/tests/") || path.contains("tests.rs") || path.contains("/examples/") || path.contains("/sim/")
+    ["/tests/", "tests.rs", "/examples/", "/sim/", "/testing"].iter().any(|part| path.contains(part))
 }
 
 /// The path and [`code`] of every source file of the product.

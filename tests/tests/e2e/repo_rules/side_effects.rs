@@ -36,7 +36,7 @@ fn libraries_do_not_print_or_parse_flags() {
             // Helper processes report to their parent.
             "runtime/src/{reexec,rootless/keeper,shim/ports}.rs",
             // Locks stderr while it rotates the agent's log.
-            "cli/engine/src/swarm/log.rs",
+            "cli/engine/src/swarm/membership/log.rs",
         ],
     );
     assert_only_in("", r"clap::", &["cli/src/"]);
@@ -60,11 +60,11 @@ fn subprocesses_are_spawned_only_in_listed_source_files() {
         &[
             // skep itself.
             "cli/src/commands/{agent,dial_stdio.rs,ui/}",
-            "cli/engine/src/swarm/start.rs",
-            "cli/worker/src/{executor/upgrade/,proxy/process.rs,volume_data/repository.rs}",
+            "cli/engine/src/swarm/membership/start.rs",
+            "cluster/worker/src/{executor/upgrade/,proxy/process.rs,volume_data/repository.rs}",
             "runtime/src/docker_paths/",
             // git, ssh-agent, ssh-add, gpgv, and the commands of firewalld, ufw and iptables.
-            "cli/engine/src/{images/build/,release/signature.rs,firewall/tool.rs}",
+            "cli/engine/src/{host/images/build/,installation/release/signature.rs,host/firewall/tool.rs}",
             // Credential helpers.
             "{image/src/auth/helper,cli/client/src/credentials}.rs",
             // OCI and CDI hooks.
@@ -84,19 +84,24 @@ fn subprocesses_are_spawned_only_in_listed_source_files() {
 }
 
 #[test]
-fn cluster_crate_does_not_use_libc_netlink_procfs_or_unsafe_code() {
-    assert_only_in("cluster/", r#"\W(nix|libc|rustix|rtnetlink|libcontainer)::|unsafe_code|"/(proc|sys)/"#, &[]);
-    assert_only_in("cluster/", r"skep_common::(\{[^}]*)?(dbus|id_map|overlay|procfs|sockets|subprocess)", &[]);
+fn only_the_worker_of_the_swarms_crates_uses_the_kernel() {
+    let kernel = r#"\W(nix|libc|rustix|skep_net|skep_runtime)::|unsafe_code|"/(proc|sys)/""#;
+    assert_only_in("cluster/", kernel, &["cluster/worker/"]);
+    assert_only_in(
+        "cluster/",
+        r"skep_common::(\{[^}]*)?(dbus|id_map|overlay|procfs|sockets|subprocess)",
+        &["cluster/worker/"],
+    );
 }
 
 #[test]
 fn reconcilers_and_route_parsing_do_no_io() {
     let io = r"\.await\W|\W(fs|tokio|thread)::|Tcp(Stream|Listener)|UdpSocket|::now\(\)";
-    // These send steps and requests to the nodes, or hold them back.
+    // These answer calls, send steps and requests to the nodes, or wait for them.
     assert_only_in(
-        "cluster/src/{orchestrator,allocator,scheduler,volumes}/",
+        "cluster/manager/src/{orchestrator,allocator,scheduler,volumes}/",
         io,
-        &["cluster/src/volumes/{driver,followers,probes,reports}.rs"],
+        &["cluster/manager/src/volumes/{calls/,driver.rs,exchange.rs,followers.rs,inventory/mod.rs}"],
     );
     assert_only_in("net/routes/", io, &[]);
 }

@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use skep_base::mount::validate_volume_driver;
 use skep_common::mount_point;
 use skep_runtime::config::{
     ContainerConfig, Device, DeviceRequest, HealthCheck, LogConfig, NetworkMode, RestartPolicy, Ulimit,
 };
+use skep_worker::mount::validate_volume_driver;
 
 use super::{limits, mounts, networks, ports, validate};
 use crate::ErrorKind;

@@ -2,10 +2,10 @@
 //! are read in this order. `Volumes` only requires that something be mounted there: Compose lists all its mount targets
 //! in it.
 
-use skep_base::mount::{self, Kind, MountSpec, PROPAGATIONS};
 use skep_common::mount_point;
 use skep_common::names::check_volume_name;
 use skep_runtime::config::{MountPoint, MountSpec as RuntimeMount};
+use skep_worker::mount::{self, Kind, MountSpec, PROPAGATIONS};
 
 use crate::convert::container::none_if_empty;
 use crate::docker::create::{CreateRequest, HostConfig};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_base::interface_options::{INTERFACE_OPTION, SYSCTLS_OPTION, parse_interface_options};
+use skep_net::interface_options::{INTERFACE_OPTION, SYSCTLS_OPTION, parse_interface_options};
 use skep_runtime::config::{EndpointConfig, Link, NetworkMode};
 
 use crate::docker::create::{CreateRequest, EndpointSettings};

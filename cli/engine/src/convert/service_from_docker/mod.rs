@@ -5,8 +5,7 @@
 //! every caller; nothing is silently ignored.
 
 use serde::Serialize;
-use skep_base::mount;
-use skep_cluster::api::{
+use skep_cluster_api::{
     Affinity, Autoscale, BackupPolicy, BackupRetention, BlobReference, ContainerSpec, Dependency, Device, EndpointSpec,
     GlobalJob, GlobalService, HealthCheck, Hook, LogDriver, Mount, NetworkAttachmentSpec, Placement, Platform,
     PortConfig, PublishMode, ReplicatedJob, ReplicatedService, ResourceRequirements, Resources, RestartCondition,
@@ -14,6 +13,7 @@ use skep_cluster::api::{
 };
 use skep_common::limits;
 use skep_common::names::is_cdi_device;
+use skep_worker::mount;
 
 use super::enum_names::{EnumName, MASQUERADE};
 use super::{generic_resources, privileges};

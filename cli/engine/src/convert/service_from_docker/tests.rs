@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
-use skep_base::mount::{Kind, MountSpec, from_proto_mount};
+use skep_worker::mount::{Kind, MountSpec, from_proto_mount};
 
 use super::*;
 use crate::convert::container::mounts::to_docker;

@@ -7,10 +7,10 @@ use skep_runtime::config::{EndpointConfig, MountType, NetworkMode};
 
 use super::inline_files::InlineFile;
 use super::{INSTANCE_HASH, Member};
-use crate::containers::CreateContainer;
-use crate::containers::create::parse_container_request;
 use crate::engine::Engine;
 use crate::error::Result;
+use crate::host::containers::CreateContainer;
+use crate::host::containers::create::parse_container_request;
 
 /// The settings that dockerd fills in. They count only if the file has them.
 const DAEMON_DEFAULTS: &str = "/log /shm_size /ipc_mode /cgroupns_mode /ulimits /limits/memory_swap";

@@ -1,7 +1,8 @@
 //! The anonymous volumes of a project's containers. They belong to the service, so they outlive an update and a `down`.
 
+use skep_common::blocking::try_blocking;
+
 use super::{Member, PROJECT};
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -32,6 +33,6 @@ impl Engine {
     /// Leaves a container's anonymous volumes to its owner's next container.
     pub(super) async fn keep_anonymous_volumes(&self, id: &str, owner: Option<String>) -> Result<()> {
         let (Some(owner), runtime, id) = (owner, self.runtime()?, id.to_owned()) else { return Ok(()) };
-        run_blocking(move || Ok(runtime.keep_anonymous_volumes(&id, &owner)?)).await
+        try_blocking(move || Ok(runtime.keep_anonymous_volumes(&id, &owner)?)).await
     }
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use skep_common::blocking::blocking_read;
 use skep_compose::model::Condition;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Member, OnProgress, report_progress};
 use crate::ErrorKind;
-use crate::blocking::blocking_read;
 use crate::docker::container::State;
 use crate::engine::Engine;
 use crate::error::{Error, Result};

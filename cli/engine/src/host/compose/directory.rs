@@ -15,9 +15,9 @@ use skep_common::files::{self, Durability, FileLock, make_directory};
 use skep_compose::{Project, is_valid_project_name, project_name_from_directory};
 
 use super::{ONE_OFF, PROJECT, WORKING_DIRECTORY};
-use crate::containers::ListContainers;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::host::containers::ListContainers;
 
 /// The directory that a project belongs to.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]

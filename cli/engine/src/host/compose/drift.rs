@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_cluster::model::VXLAN_OPTION;
+use skep_cluster_model::VXLAN_OPTION;
 use skep_compose::model::Texts;
 
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
 use crate::docker::volume::{self, Volume};
 use crate::error::{Error, Result};
-use crate::networks::BRIDGE_OPTION;
+use crate::host::networks::BRIDGE_OPTION;
 
 pub(crate) const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 
@@ -37,7 +37,7 @@ pub(crate) fn network_drift_warning(
     remedy: &str,
 ) -> Result<Option<String>> {
     let is_encrypted =
-        |options: &Option<Texts>| options.as_ref().is_some_and(|it| skep_cluster::model::is_encrypted(it) == Ok(true));
+        |options: &Option<Texts>| options.as_ref().is_some_and(|it| skep_cluster_model::is_encrypted(it) == Ok(true));
     let lacks = |(name, value): (&String, &String)| {
         existing_network.options.as_ref().and_then(|it| it.get(name)) != Some(value)
     };
@@ -99,7 +99,7 @@ fn report_drift(
 }
 
 fn is_tool_label(label: &str, _: bool) -> bool {
-    label.starts_with(TOOL_LABEL_PREFIX) || [super::INSTANCE_HASH, crate::volumes::SOURCE_LABEL].contains(&label)
+    label.starts_with(TOOL_LABEL_PREFIX) || [super::INSTANCE_HASH, crate::host::volumes::SOURCE_LABEL].contains(&label)
 }
 
 /// Whether two maps differ, ignoring the keys for which `is_key_ignored(key, is_requested)` holds.
@@ -173,8 +173,8 @@ fn canonical_address(text: &str) -> String {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
-    use crate::compose::shared;
+    use crate::host::compose::fixture::project;
+    use crate::host::compose::shared;
 
     fn network_request(settings: &str) -> CreateRequest {
         let text =

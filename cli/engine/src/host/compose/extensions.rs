@@ -57,7 +57,7 @@ fn traefik_label_warnings(project: &Project, service_key: &str, service: &Servic
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     const FILE: &str = "services:
   db:

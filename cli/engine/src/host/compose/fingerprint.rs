@@ -1,6 +1,7 @@
 //! Decides whether a container still matches its service, by hashes in its labels.
 
 use serde_json::{Value, json};
+use skep_common::blocking::blocking_read;
 use skep_compose::Project;
 use skep_image::Digest;
 
@@ -8,12 +9,11 @@ use super::inline_files::{InlineFile, collect_inline_secret_files};
 use super::request::{self, ContainerInstance, ContainerRef};
 use super::{CONFIG_FILES, CONFIG_HASH, DEPENDS_ON, INSTANCE_HASH, Member, VERSION, WORKING_DIRECTORY};
 use crate::ErrorKind;
-use crate::blocking::blocking_read;
-use crate::containers::CreateContainer;
 use crate::docker::create::CreateRequest;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::images::PlatformChoice;
+use crate::host::containers::CreateContainer;
+use crate::host::images::PlatformChoice;
 
 /// Everything whose change requires a new container.
 pub(super) struct Fingerprint {
@@ -108,7 +108,7 @@ impl Engine {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     #[test]
     fn compose_config_hash_depends_only_on_container_settings() {

@@ -11,7 +11,7 @@ use skep_compose::{Environment, Loaded, Project, Request, Warning, load};
 use crate::error::Result;
 
 /// A project that sets every key of the Compose specification.
-const EVERY_KEY: &str = include_str!("../../../compose/tests/every_key.yaml");
+const EVERY_KEY: &str = include_str!("../../../../compose/tests/every_key.yaml");
 
 /// A project's conversion result, in any text form, and its warnings.
 pub(crate) type RecordedCall = (String, Vec<String>);

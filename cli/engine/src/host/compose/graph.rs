@@ -66,8 +66,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::compose::fixture::project;
     use crate::error::Error;
+    use crate::host::compose::fixture::project;
 
     /// The services in the order in which their visits end. That of `slow` takes longest, and that of `broken` fails.
     async fn visited(services: &[&str], order: Order) -> (String, bool) {

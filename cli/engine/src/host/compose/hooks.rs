@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use skep_base::hooks::{exec_lifecycle_hooks, run_pre_stop_hooks};
-use skep_cluster::model::GRACE_DEFAULT_NS;
+use skep_cluster_model::GRACE_DEFAULT_NS;
+use skep_common::blocking::try_blocking;
 use skep_compose::model::{Hook, Service};
 use skep_runtime::ExecOptions;
+use skep_runtime::asynchronous::hooks::{exec_lifecycle_hooks, run_pre_stop_hooks};
 
 use super::shared::to_env_list;
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::streams::WaitCondition;
+use crate::host::streams::WaitCondition;
 
 /// The longest expected delay between a container's exit and the recording of that exit.
 const EXIT_RECORD_DELAY: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ impl Engine {
             return Ok(());
         }
         let engine = self.clone();
-        let runtime = run_blocking(move || engine.runtime()).await?;
+        let runtime = try_blocking(move || engine.runtime()).await?;
         let hooks_result =
             exec_lifecycle_hooks(&runtime, container, phase, hooks.iter().map(to_exec_options).collect()).await;
         hooks_result.map_err(|error| error.because(format!("container {container}")))
@@ -59,7 +59,7 @@ impl Engine {
         let grace_ns = requested_ns.or(service.stop_grace_period.map(|time| time.0)).unwrap_or(GRACE_DEFAULT_NS);
         let grace = u64::try_from(grace_ns).map_or(Duration::MAX, Duration::from_nanos);
         let (engine, hooks) = (self.clone(), service.pre_stop.iter().map(to_exec_options).collect());
-        match run_pre_stop_hooks(&run_blocking(move || engine.runtime()).await?, container, hooks, grace).await {
+        match run_pre_stop_hooks(&try_blocking(move || engine.runtime()).await?, container, hooks, grace).await {
             // A hook that tells the container's process to quit is killed with it.
             Err(error) if !self.is_exiting(container).await => Err(error.because(format!("container {container}"))),
             _ => Ok(()),

@@ -1,16 +1,16 @@
 //! The secrets and configs that have no file on the host, and are therefore copied into a container before it starts.
 
+use skep_common::blocking::try_blocking;
 use skep_compose::model::FileMount;
 use skep_compose::{Project, Source};
 use skep_runtime::Owner;
 
 use super::request::file_mount_target;
 use super::shared::{DEFAULT_FILE_MODE, invalid_project_error};
-use crate::blocking::run_blocking;
-use crate::containers::{CreateContainer, RemoveContainer};
 use crate::docker::create::CreateResponse;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
+use crate::host::containers::{CreateContainer, RemoveContainer};
 
 /// A file that is copied into a container before it starts.
 pub(super) struct InlineFile {
@@ -46,7 +46,7 @@ impl Engine {
     pub(super) async fn copy_inline_files(&self, container: &str, files: &[InlineFile]) -> Result<()> {
         for file in files {
             let (engine, id, archive) = (self.clone(), container.to_owned(), to_tar_archive(file)?);
-            run_blocking(move || {
+            try_blocking(move || {
                 engine.copy_into_container(&id, "/", Owner::OfArchive, false, &mut archive.as_slice())
             })
             .await?;
@@ -111,15 +111,15 @@ fn to_tar_archive(file: &InlineFile) -> Result<Vec<u8>> {
     header.set_gid(file.owner.1);
     let mut archive = tar::Builder::new(Vec::new());
     let path = file.path.trim_start_matches('/');
-    archive.append_data(&mut header, path, file.text.as_bytes()).map_err(Error::Pipe)?;
-    archive.into_inner().map_err(Error::Pipe)
+    archive.append_data(&mut header, path, file.text.as_bytes()).map_err(Error::pipe)?;
+    archive.into_inner().map_err(Error::pipe)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     #[test]
     fn compose_inline_config_is_archived_and_external_secret_is_rejected() {

@@ -28,6 +28,7 @@ mod up;
 
 use std::fmt;
 
+use skep_common::blocking::try_blocking;
 use skep_compose::Project;
 
 pub use self::anonymous_volumes::AnonymousVolumes;
@@ -37,11 +38,10 @@ pub(crate) use self::request::ContainerInstance;
 pub use self::start::{Start, Wait};
 pub use self::stop::Down;
 pub use self::up::{Recreate, Up};
-use crate::blocking::run_blocking;
-use crate::containers::{CreateContainer, ListContainers};
 use crate::docker::container::Summary;
 use crate::engine::Engine;
 use crate::error::Result;
+use crate::host::containers::{CreateContainer, ListContainers};
 
 /// The label that holds the project name, set on all of a project's objects.
 pub const PROJECT: &str = "com.docker.compose.project";
@@ -149,7 +149,7 @@ impl Engine {
 
     async fn load_project_containers(&self, project: &Project) -> Result<Vec<Member>> {
         let (engine, name) = (self.clone(), project.name.clone());
-        run_blocking(move || engine.list_project_containers(&name)).await
+        try_blocking(move || engine.list_project_containers(&name)).await
     }
 
     /// The containers of these services, without those of `compose run`.

@@ -1,6 +1,7 @@
 //! Creates the networks and volumes that a project's containers need.
 
-use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster_model::PREDEFINED_NETWORKS;
+use skep_common::blocking::try_blocking;
 use skep_compose::Project;
 use skep_compose::model::{Service, Volume};
 
@@ -8,11 +9,10 @@ use super::networks::{may_recreate, network_create_request};
 use super::shared::{invalid_project_error, with_labels};
 use super::{OnProgress, PROJECT, VERSION, VOLUME, drift, report_progress};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::docker::volume::CreateRequest;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::networks::ListNetworks;
+use crate::host::networks::ListNetworks;
 
 impl Engine {
     /// Warnings about existing local networks and volumes that differ from their definitions, and that `up` never recreates.
@@ -92,7 +92,7 @@ impl Engine {
             let project_labels = [(PROJECT, project.name.as_str()), (VOLUME, key.as_str()), (VERSION, crate::VERSION)];
             let request = volume_create_request(definition, project_labels);
             let (engine, is_external) = (self.clone(), definition.external);
-            let create_result = run_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
+            let create_result = try_blocking(move || engine.ensure_project_volume(&request, is_external)).await;
             if create_result.map_err(|error| with_source_position(project, &["volumes", key], error))? {
                 report_progress(on_progress, "Volume", &definition.name, "Created");
             }

@@ -1,6 +1,7 @@
 //! Recreates a project's networks whose definition has changed. Containers refer to a local network by name, so they only restart.
 
 use serde_json::json;
+use skep_common::blocking::try_blocking;
 use skep_compose::{Project, model};
 
 use super::fingerprint::hash_json;
@@ -9,7 +10,6 @@ use super::shared::{to_network_request, with_labels};
 use super::up::Selection;
 use super::{INSTANCE_HASH, Member, NETWORK, OnProgress, PROJECT, Recreate, Up, VERSION, drift, report_progress};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::docker::network::{CreateRequest, Network};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
@@ -83,7 +83,7 @@ impl Engine {
                 continue;
             }
             let (engine, name) = (self.clone(), definition.name.clone());
-            let Some(old_network) = run_blocking(move || engine.find_local_network(&name)).await? else { continue };
+            let Some(old_network) = try_blocking(move || engine.find_local_network(&name)).await? else { continue };
             let request = network_create_request(project, key, definition);
             if !may_recreate(project, key, &request, &old_network) || !has_changed(&request, &old_network) {
                 continue;

@@ -2,6 +2,7 @@
 //! validates them. Only then are the old ones stopped and removed. So a definition that the engine refuses changes no container.
 
 use futures::lock::Mutex;
+use skep_common::blocking::try_blocking;
 use skep_common::files::FileLock;
 use skep_compose::{Project, restarts_with};
 use skep_runtime::config::ContainerRecord;
@@ -18,11 +19,10 @@ use super::up::replica_count;
 use super::{
     AnonymousVolumes, Member, OnProgress, PROJECT, Recreate, SERVICE, Up, containers_by_service, report_progress,
 };
-use crate::blocking::run_blocking;
-use crate::containers::leases::AddressTransfer;
-use crate::containers::{CreateContainer, RemoveContainer};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::host::containers::leases::AddressTransfer;
+use crate::host::containers::{CreateContainer, RemoveContainer};
 
 /// The changes that one `up` makes to a project's containers.
 pub(super) struct Replacement<'a> {
@@ -106,7 +106,7 @@ impl<'a> Replacement<'a> {
         let lone_replicas =
             self.existing.iter().filter(|it| !it.is_one_off && replicas(self.existing, &it.service).len() == 1);
         let lone_ids = Vec::from_iter(lone_replicas.map(|it| it.container.id.clone()));
-        run_blocking(move || {
+        try_blocking(move || {
             for (id, previous) in &created {
                 match previous {
                     Some(previous) if renews_volumes => runtime.check_mounts_keep_data(previous, id, true)?,
@@ -222,7 +222,7 @@ impl<'a> Replacement<'a> {
         }
         let (engine, owner) = (self.engine.clone(), request.volume_owner.clone());
         let (transfers, mut request) =
-            run_blocking(move || engine.defer_held_addresses(&retired_ids, &mut request).map(|it| (it, request)))
+            try_blocking(move || engine.defer_held_addresses(&retired_ids, &mut request).map(|it| (it, request)))
                 .await?;
         let needs_rename = match self.find_name_holder(&name).await? {
             // Any other holder makes the creation fail, which has to happen now.
@@ -238,7 +238,7 @@ impl<'a> Replacement<'a> {
         }
         let container = ContainerRef { id: response.id, name };
         let (engine, id, needs_lock) = (self.engine.clone(), container.id.clone(), replaces.is_some());
-        let lock = run_blocking(move || needs_lock.then(|| engine.lock_container_for_restart(&id)).transpose()).await;
+        let lock = try_blocking(move || needs_lock.then(|| engine.lock_container_for_restart(&id)).transpose()).await;
         let mut prepared = prepared.lock().await;
         let mut new = NewContainer { container: container.clone(), needs_rename, replaces, transfers, lock: None };
         let result = lock.map(|lock| new.lock = lock);
@@ -250,7 +250,7 @@ impl<'a> Replacement<'a> {
     /// The ID of the container that has exactly this name.
     async fn find_name_holder(&self, name: &str) -> Result<Option<String>> {
         let (engine, name) = (self.engine.clone(), name.to_owned());
-        run_blocking(move || match engine.runtime()?.record(&name) {
+        try_blocking(move || match engine.runtime()?.record(&name) {
             Ok((record, _)) => Ok((record.name == name).then_some(record.id)),
             Err(skep_runtime::Error::NoSuchContainer(_) | skep_runtime::Error::AmbiguousId(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -291,7 +291,7 @@ impl<'a> Replacement<'a> {
         for new in &prepared.created {
             if new.needs_rename {
                 let (engine, ContainerRef { id, name }) = (engine.clone(), new.container.clone());
-                run_blocking(move || engine.rename_container(&id, &name)).await?;
+                try_blocking(move || engine.rename_container(&id, &name)).await?;
             }
             let state = if new.replaces.is_some() { "Recreated" } else { "Created" };
             report_progress(progress, "Container", &new.container.name, state);

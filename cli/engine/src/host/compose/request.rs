@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
-use skep_base::interface_options::INTERFACE_OPTION;
 use skep_compose::model::{Attachment, BlockRate, Condition, Port, Service};
 use skep_compose::{Project, Warning};
+use skep_net::interface_options::INTERFACE_OPTION;
 
 use super::shared::{
     self, collect_device_requests, effective_resource_limits, invalid_project_error, to_device_mappings,
     to_docker_mount as to_mount, to_env_list, to_health_config, with_labels,
 };
 use super::{CONFIG_FILES, CONTAINER_NUMBER, DEPENDS_ON, ONE_OFF, PROJECT, SERVICE, VERSION, WORKING_DIRECTORY};
-use crate::containers::CreateContainer;
 use crate::docker::create::{
     Config, CreateRequest, DeviceRequest, EndpointAddresses, EndpointSettings, HostConfig, LogConfig, NetworkingConfig,
     PortBinding, Resources, RestartPolicy, ThrottleDevice, Ulimit, WeightDevice,
@@ -20,6 +19,7 @@ use crate::docker::create::{
 use crate::docker::mount::{BindOptions, Mount};
 use crate::docker::{Empty, Named};
 use crate::error::Result;
+use crate::host::containers::CreateContainer;
 
 /// Unsupported keys of a Compose service, each with the reason or an alternative.
 const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
@@ -569,7 +569,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     fn request_for(keys: &str, instance: ContainerInstance) -> Result<(Option<String>, Value)> {
         let text =

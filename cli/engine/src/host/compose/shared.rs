@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use skep_base::mount::Kind;
 use skep_common::input;
 use skep_compose::model::{DeviceRequest, HealthCheck, Limits, Mount, Network, Service, Texts, Variables};
 use skep_compose::values::{Bytes, Cpus};
 use skep_compose::{Project, Source, Warning};
+use skep_worker::mount::Kind;
 
 use crate::docker::blob::Data;
 use crate::docker::create::{DeviceMapping, HealthConfig};

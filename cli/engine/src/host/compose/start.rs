@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skep_common::blocking::try_blocking;
 use skep_compose::model::{Condition, Hook, Service};
 use skep_compose::{Project, restarts_with};
 use skep_runtime::StopOptions;
@@ -13,7 +14,6 @@ use super::inline_files::collect_inline_secret_files;
 use super::replicas::replicas;
 use super::shared::desired_replica_count;
 use super::{Member, OnProgress, report_progress, service_keys};
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 
@@ -181,7 +181,7 @@ impl Engine {
             return Ok(());
         }
         let (engine, container_id) = (self.clone(), container_id.to_owned());
-        run_blocking(move || engine.stop_container(&container_id, &StopOptions::default())).await.ok();
+        try_blocking(move || engine.stop_container(&container_id, &StopOptions::default())).await.ok();
         Err(error)
     }
 }
@@ -236,7 +236,7 @@ impl<'a> Startup<'a> {
 
     async fn start_container(&self, member: &Member) -> Result<()> {
         let (engine, id, name) = (self.engine.clone(), member.container.id.clone(), member.name());
-        for warning in run_blocking(move || engine.start_container(&id)).await? {
+        for warning in try_blocking(move || engine.start_container(&id)).await? {
             self.warn(&format!("{name}: {warning}"));
         }
         report_progress(self.progress, "Container", name, "Started");
@@ -249,7 +249,7 @@ impl<'a> Startup<'a> {
         if hook_result.is_err() {
             // Stop the container, or the next Compose command would assume that its hooks have run.
             let (engine, id) = (self.engine.clone(), member.container.id.clone());
-            run_blocking(move || engine.stop_container(&id, &StopOptions::default())).await.ok();
+            try_blocking(move || engine.stop_container(&id, &StopOptions::default())).await.ok();
         }
         hook_result
     }

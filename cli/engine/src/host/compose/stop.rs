@@ -1,6 +1,7 @@
 //! `compose stop` and `compose down`: stops containers in reverse dependency order, then removes networks, images and
 //! volumes.
 
+use skep_common::blocking::try_blocking;
 use skep_compose::Project;
 use skep_compose::model::Service;
 use skep_runtime::StopOptions;
@@ -10,13 +11,12 @@ use super::labels::is_from_labels;
 use super::needs::service_mounts_volume;
 use super::{Member, OnProgress, PROJECT, report_progress, service_keys};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
-use crate::containers::RemoveContainer;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::filters::Filters;
-use crate::images::PlatformChoice;
-use crate::networks::ListNetworks;
+use crate::host::containers::RemoveContainer;
+use crate::host::images::PlatformChoice;
+use crate::host::networks::ListNetworks;
 
 /// What `compose down` removes.
 #[derive(Debug, Clone, Default)]
@@ -132,7 +132,7 @@ impl Engine {
         }
         let (engine, id) = (self.clone(), member.container.id.clone());
         let options = StopOptions { signal: None, timeout };
-        match run_blocking(move || engine.stop_container(&id, &options)).await {
+        match try_blocking(move || engine.stop_container(&id, &options)).await {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => {
                 report_progress(progress, "Container", member.name(), "Stopped");
@@ -148,7 +148,7 @@ impl Engine {
     pub async fn kill_members(&self, members: &[&Member], signal: &str, progress: OnProgress<'_>) -> Result<()> {
         let kill_futures = members.iter().map(async |member| {
             let (engine, id, signal) = (self.clone(), member.container.id.clone(), signal.to_owned());
-            match run_blocking(move || engine.kill_container(&id, &signal)).await {
+            match try_blocking(move || engine.kill_container(&id, &signal)).await {
                 Ok(()) => report_progress(progress, "Container", member.name(), "Killed"),
                 // The container has already exited.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Conflict) => {}
@@ -198,7 +198,7 @@ impl Engine {
         for image in images {
             let (engine, name) = (self.clone(), image.clone());
             let remove_image = move || engine.remove_image(&name, false, &PlatformChoice::default()).map(drop);
-            match run_blocking(remove_image).await {
+            match try_blocking(remove_image).await {
                 // Two services may share an image.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 result => report_resource_removal(result, "Image", image, on_progress)?,
@@ -211,7 +211,7 @@ impl Engine {
         let mut filters = Filters::default();
         filters.add("label", format!("{PROJECT}={}", scope.project.name));
         let engine = self.clone();
-        let volumes = run_blocking(move || engine.list_volumes(&filters)).await?.volumes.into_iter();
+        let volumes = try_blocking(move || engine.list_volumes(&filters)).await?.volumes.into_iter();
         let named = volumes.map(|volume| volume.name).filter(|name| scope.has_volume(name));
         let names = named.chain(self.runtime()?.volumes().release_owned(|owner| scope.has_owner(owner))?).collect();
         self.remove_volumes(names, on_progress).await
@@ -220,7 +220,7 @@ impl Engine {
     async fn remove_volumes(&self, names: Vec<String>, on_progress: OnProgress<'_>) -> Result<()> {
         for name in names {
             let (engine, volume) = (self.clone(), name.clone());
-            match run_blocking(move || engine.remove_volume(&volume, true)).await {
+            match try_blocking(move || engine.remove_volume(&volume, true)).await {
                 // A file system is mounted inside the volume, which the user has to resolve.
                 Err(error) if error.kind() == ErrorKind::Conflict => return Err(error),
                 result => report_resource_removal(result, "Volume", &name, on_progress)?,

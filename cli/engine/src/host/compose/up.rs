@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use skep_common::blocking::try_blocking;
 use skep_common::files::{FileLock, make_directory};
 use skep_compose::{Project, Warning};
 
@@ -12,11 +13,10 @@ use super::replace::Replacement;
 use super::replicas::replicas;
 use super::shared::{desired_replica_count, invalid_project_error};
 use super::{AnonymousVolumes, Member, OnProgress, Start, report_progress, request};
-use crate::blocking::run_blocking;
-use crate::containers::CreateContainer;
 use crate::docker::create::CreateResponse;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
+use crate::host::containers::CreateContainer;
 
 /// Which containers are recreated.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Engine {
     /// Excludes other commands that create the project's containers. Each would take the other's new containers for leftovers.
     async fn lock_project(&self, project: &Project) -> Result<FileLock> {
         let (directory, name) = (self.roots().run_root.join("compose"), hash_json(&json!(project.name)));
-        run_blocking(move || {
+        try_blocking(move || {
             make_directory(&directory)?;
             Ok(FileLock::exclusive(&directory.join(name))?)
         })
@@ -196,9 +196,9 @@ pub(super) fn replica_count(project: &Project, key: &str, options: &Up) -> u64 {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::ContainerInstance;
-    use crate::compose::fixture::{RecordedCall, dropped};
-    use crate::compose::shared::to_network_request;
+    use crate::host::compose::ContainerInstance;
+    use crate::host::compose::fixture::{RecordedCall, dropped};
+    use crate::host::compose::shared::to_network_request;
 
     /// Everything that a project requests of a single host.
     fn requests_for(project: &Project) -> Result<RecordedCall> {
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn single_host_compose_has_a_class_for_every_key_of_x_skep() {
         let schema: serde_json::Value =
-            serde_json::from_str(include_str!("../../../../docs/reference/x-skep.schema.json")).unwrap();
+            serde_json::from_str(include_str!("../../../../../docs/reference/x-skep.schema.json")).unwrap();
         let keys =
             |kind: &str| Vec::from_iter(schema["definitions"][kind]["properties"].as_object().unwrap().keys().cloned());
         // No route is served, and one container has no peers, updates or drains.
@@ -239,7 +239,7 @@ mod tests {
         all.iter()
             .for_each(|key| assert!(key == refused || harmless.split(' ').any(|it| it == key), "{key} has no class"));
         let text = "services: {db: {image: i, volumes: ['data:/data']}}\nvolumes: {data: {x-skep: {backup: {target: t, schedule: '@daily'}}}}";
-        let error = requests_for(&crate::compose::fixture::project(text)).unwrap_err().to_string();
+        let error = requests_for(&crate::host::compose::fixture::project(text)).unwrap_err().to_string();
         assert!(error.contains("x-skep.backup: only a swarm makes these backups"), "{error}");
     }
 

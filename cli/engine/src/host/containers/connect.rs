@@ -1,17 +1,17 @@
 //! `POST /networks/ID/connect` and `POST /networks/ID/disconnect`.
 
+use skep_common::blocking::try_blocking;
 use skep_common::names::SHORT_ID_LENGTH;
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, NetworkMode};
 
-use crate::blocking::run_blocking;
-use crate::containers::leases::{self, Lease};
 use crate::convert::container::networks::{network_mode_name, to_endpoint_config};
 use crate::docker::network::{ConnectRequest, DisconnectRequest};
 use crate::docker::reject_unknown_fields;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::networks::{ResolvedNetwork, matches_id_or_name};
+use crate::host::containers::leases::{self, Lease};
+use crate::host::networks::{ResolvedNetwork, matches_id_or_name};
 
 /// A connection to a swarm network that still needs an address lease.
 pub struct PendingConnection {
@@ -27,7 +27,7 @@ impl Engine {
     /// Also fails if the network cannot be joined.
     pub async fn connect_network(&self, network: &str, request: &ConnectRequest) -> Result<()> {
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
-        match run_blocking(move || engine.begin_connection(&network, &request)).await? {
+        match try_blocking(move || engine.begin_connection(&network, &request)).await? {
             Some(pending_connection) => self.finish_connection(pending_connection).await,
             None => Ok(()),
         }
@@ -80,7 +80,7 @@ impl Engine {
     ) -> Result<()> {
         let leases = self.acquire_address_leases(&runtime, &mut container, &[0]).await?;
         let (id, endpoints) = (container.id.unwrap_or_default(), container.endpoints);
-        let connect_result = run_blocking(move || {
+        let connect_result = try_blocking(move || {
             endpoints.into_iter().try_for_each(|endpoint| Ok(runtime.connect_network(&id, endpoint)?))
         });
         let connect_result = connect_result.await;
@@ -99,7 +99,7 @@ impl Engine {
     pub async fn disconnect_network(&self, network: &str, request: &DisconnectRequest) -> Result<()> {
         self.reject_unconnected_swarm_network(network, &request.container).await?;
         let (engine, network, request) = (self.clone(), network.to_owned(), request.clone());
-        let address_leases = run_blocking(move || engine.begin_disconnection(&network, &request)).await?;
+        let address_leases = try_blocking(move || engine.begin_disconnection(&network, &request)).await?;
         self.release_address_leases(&address_leases).await;
         Ok(())
     }
@@ -113,7 +113,7 @@ impl Engine {
             return Ok(());
         }
         let (engine, container) = (self.clone(), container.to_owned());
-        let (record, _) = run_blocking(move || Ok(engine.runtime()?.record(&container)?)).await?;
+        let (record, _) = try_blocking(move || Ok(engine.runtime()?.record(&container)?)).await?;
         let is_connected = record.network_names().iter().any(|name| name == network)
             || record.config.endpoints.iter().any(|endpoint| endpoint.network == network);
         // Only a manager can answer. Disconnecting by an ID prefix must also work on a worker, and without the agent.

@@ -1,19 +1,19 @@
 //! `POST /containers/create`.
 
 use serde::{Deserialize, Serialize};
+use skep_common::blocking::try_blocking;
 use skep_runtime::Runtime;
 use skep_runtime::config::{MountSpec, MountType};
 use skep_worker::volume_data::reason_to_refuse_creation;
 
 use super::{leases, requested};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::convert::container::{config, validate};
 use crate::docker::create::{CreateRequest, CreateResponse};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::firewall::ANY_ADDRESS;
-use crate::images::PlatformChoice;
+use crate::host::firewall::ANY_ADDRESS;
+use crate::host::images::PlatformChoice;
 
 /// A request to create a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl Engine {
     /// that is taken, [`ErrorKind::BadArgument`] or [`ErrorKind::NotSupported`] for an invalid or unsupported request.
     pub async fn create_container(&self, request: CreateContainer) -> Result<CreateResponse> {
         let engine = self.clone();
-        match run_blocking(move || engine.begin_container_creation(&request)).await? {
+        match try_blocking(move || engine.begin_container_creation(&request)).await? {
             CreateProgress::Made(response) => Ok(response),
             CreateProgress::OnOverlays(pending_container) => self.finish_container_creation(*pending_container).await,
         }
@@ -122,7 +122,7 @@ impl Engine {
     ) -> Result<CreateResponse> {
         let PendingContainer { runtime, read: mut parsed_request, overlays: overlay_indexes } = pending_container;
         let leases = self.acquire_address_leases(&runtime, &mut parsed_request.config, &overlay_indexes).await?;
-        match run_blocking(move || Ok(runtime.create(&parsed_request.config)?)).await {
+        match try_blocking(move || Ok(runtime.create(&parsed_request.config)?)).await {
             Ok(created_container) => Ok(CreateResponse { id: created_container.id, warnings: parsed_request.warnings }),
             Err(error) => {
                 self.release_address_leases(&leases).await;
@@ -174,9 +174,9 @@ fn keep_submounts_writable(mount: &mut MountSpec) {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
+    use skep_test_support::docker_fields::HOST_CONFIG;
 
     use super::*;
-    use skep_test_support::docker_fields::HOST_CONFIG;
 
     /// A non-default value for every field.
     const SAMPLE_VALUES: &str = r#"{

@@ -8,7 +8,7 @@ use skep_runtime::{ChangeKind, Owner, Placement};
 use crate::docker::container::{Change, PathStat};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::compressed::decompress_verified_archive;
+use crate::host::images::compressed::decompress_verified_archive;
 use crate::time::rfc3339;
 
 impl Engine {
@@ -54,7 +54,7 @@ impl Engine {
         let runtime = self.runtime()?;
         let read_error = |error: io::Error| Error::bad_argument(format!("cannot read the archive: {error}"));
         let mut archive = decompress_verified_archive(archive, &self.roots().root).map_err(read_error)?;
-        let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
+        let (mut reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::pipe)?;
         thread::scope(|scope| {
             let extract_thread = thread::Builder::new().spawn_scoped(scope, move || -> skep_runtime::Result<()> {
                 runtime.copy_in(name, path, placement, owner, &mut reader)?;
@@ -62,7 +62,7 @@ impl Engine {
                 io::copy(&mut reader, &mut io::sink()).ok();
                 Ok(())
             });
-            let extract_thread = extract_thread.map_err(Error::Pipe)?;
+            let extract_thread = extract_thread.map_err(Error::pipe)?;
             let write_result = io::copy(&mut archive, &mut writer);
             drop(writer);
             let extract_result = extract_thread.join().unwrap_or_else(|_| {

@@ -1,8 +1,6 @@
 //! `GET /containers/ID/json`: converts a container's record to Docker's inspect JSON. Reading the records is the only
 //! I/O.
 
-use crate::convert::container::none_if_empty;
-use crate::convert::container::to_go_set;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -21,13 +19,13 @@ use skep_runtime::{ContainerDetails, ContainerFiles, Volumes};
 
 use super::list::compute_container_disk_sizes;
 use super::requested;
-use crate::convert::container::{block, mounts, networks};
+use crate::convert::container::{block, mounts, networks, none_if_empty, to_go_set};
 use crate::docker::container::{self as docker, Container, NetworkSettings, State};
 use crate::docker::create::{
-    Config, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig, LogConfig,
-    PortBinding, Resources, Ulimit,
+    self, Config, DeviceMapping, DeviceRequest, EndpointAddresses, EndpointSettings, HealthConfig, HostConfig,
+    LogConfig, PortBinding, Resources, Ulimit,
 };
-use crate::docker::{NEVER, Named, create};
+use crate::docker::{NEVER, Named};
 use crate::engine::Engine;
 use crate::error::Result;
 

@@ -1,10 +1,10 @@
 //! `DELETE /containers/ID`.
 
 use serde::{Deserialize, Serialize};
+use skep_common::blocking::try_blocking;
 use skep_runtime::RemoveOptions;
 
 use super::leases;
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::Result;
 
@@ -35,7 +35,7 @@ impl Engine {
     /// [`crate::ErrorKind::NotFound`], or [`crate::ErrorKind::Conflict`] if the container is running.
     pub async fn remove_container(&self, name_or_id: &str, options: RemoveContainer) -> Result<()> {
         let (engine, name) = (self.clone(), name_or_id.to_owned());
-        let address_leases = run_blocking(move || engine.begin_container_removal(&name, options)).await?;
+        let address_leases = try_blocking(move || engine.begin_container_removal(&name, options)).await?;
         self.release_address_leases(&address_leases).await;
         Ok(())
     }

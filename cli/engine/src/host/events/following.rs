@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use futures::StreamExt;
-use skep_cluster::api::{SwarmEvent, WatchEventsRequest, WatchEventsResponse};
-use skep_cluster::client::{Answers, Client};
+use skep_cluster_api::{SwarmEvent, WatchEventsRequest, WatchEventsResponse};
+use skep_cluster_transport::client::{Answers, Client};
 
 use super::EventItem;
 use crate::convert::event;
@@ -40,7 +40,7 @@ impl SwarmEventWatch {
     ///
     /// # Errors
     /// The managers reject the request.
-    pub(super) async fn connect(&mut self) -> Result<(), skep_cluster::Error> {
+    pub(super) async fn connect(&mut self) -> Result<(), skep_cluster_model::error::Error> {
         self.responses = Some(self.client.watch_events(self.request.clone()).await?);
         Ok(())
     }

@@ -9,17 +9,17 @@ use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt, TryStreamExt};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{EventScope, WatchEventsRequest};
+use skep_cluster_api::{EventScope, WatchEventsRequest};
+use skep_common::blocking::blocking_read;
 use skep_runtime::{Event, EventReader, Follow, Read, Subject};
 
 use self::following::SwarmEventWatch;
-use crate::blocking::blocking_read;
 use crate::client::Swarm;
 use crate::docker::event::{Actor, Message};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::filters::Filters;
-use crate::streams;
+use crate::host::streams;
 use crate::time::rfc3339;
 
 /// How long to wait for the managers' past events before continuing without them.

@@ -1,18 +1,14 @@
 //! Reports the swarm's ports that firewalld or ufw close to a node, or open more widely than is safe or intended.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use skep_net::{Addresses, Finding, Net};
 
-use super::flows::{Flow, Member, anyone};
+use super::flows::{Flow, Member, UNKNOWN_PEER, anyone};
 use super::monitor::Status;
 use super::rules::{Entry, Port, Rule, Ruleset, format_subnet};
 use super::{Firewall, firewalld, record, ufw};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
-/// Stands for a host on the internet (RFC 5737). Nothing is sent to it.
-pub(crate) const UNKNOWN_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
 /// The maximum number of nodes that are reported individually for one closed port.
 const LISTED_MAX: usize = 5;
 

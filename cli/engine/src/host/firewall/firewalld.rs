@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use skep_common::dbus::{Bus, Failure, Object, Reply, Text};
-
 use skep_net::{Addresses, Rate};
 
 use super::rules::{Entry, Port, Rule, Ruleset, Zones, format_subnet, parse_port_range, parse_subnet};

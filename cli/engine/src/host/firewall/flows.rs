@@ -1,7 +1,7 @@
 //! The incoming traffic that a member of a swarm needs.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nix::sys::socket::SockaddrStorage;
@@ -11,6 +11,9 @@ use skep_net::Net;
 use super::rules::Port;
 use crate::ErrorKind;
 use crate::error::{Error, Result};
+
+/// Stands for a host on the internet (RFC 5737). Nothing is sent to it.
+pub(crate) const UNKNOWN_PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
 
 /// This node's addresses and ports, and its peers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,7 +154,7 @@ impl Member {
 pub(super) fn proxy_flows(member: &Member) -> Result<Vec<Flow>> {
     let local = list_local_addresses()?;
     let data_path = local.iter().find(|it| it.address.addr() == member.data_path).map(|it| it.interface.clone());
-    let interfaces = [Net::find_route_link(super::check::UNKNOWN_PEER), data_path];
+    let interfaces = [Net::find_route_link(UNKNOWN_PEER), data_path];
     let is_reachable = |it: &&LocalAddress| match it.address.addr() {
         IpAddr::V6(address) if address.is_unicast_link_local() => false,
         address => !address.is_loopback() && interfaces.iter().flatten().any(|name| *name == it.interface),

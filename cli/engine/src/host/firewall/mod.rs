@@ -29,7 +29,7 @@ mod ufw;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::check::UNKNOWN_PEER;
+pub(crate) use self::flows::UNKNOWN_PEER;
 pub(crate) use self::gate::leaves_ports_to_firewall;
 use self::rules::{Rule, Ruleset};
 use crate::error::Result;

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::executor::NodeNetwork;
 use skep_cluster::node::Vitals;
+use skep_cluster_model::executor::NodeNetwork;
+use skep_common::blocking::try_blocking;
 use skep_common::files::{self, Durability};
 use tokio::sync::watch;
 
@@ -14,7 +15,6 @@ use super::flows::{Member, Tunnels};
 use super::record::{self, Permission};
 use super::{Firewall, is_in_host_network, ufw};
 use crate::agent::{FIREWALL_FEATURE, liveness};
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 
@@ -101,7 +101,7 @@ impl FirewallMonitor {
         let mut last_inputs = None;
         loop {
             let (swarm_membership, engine_handle) = (self.member(&health), engine.clone());
-            let inputs = run_blocking(move || read_inputs(&engine_handle)).await.ok();
+            let inputs = try_blocking(move || read_inputs(&engine_handle)).await.ok();
             let is_unchanged = std::mem::replace(&mut last_inputs, inputs) == last_inputs;
             if is_unchanged && swarm_membership == status.member && Instant::now() < next_check_at {
                 tokio::time::timeout(POLL_INTERVAL, network_changes.changed()).await.ok();
@@ -111,7 +111,7 @@ impl FirewallMonitor {
             status.member.clone_from(&swarm_membership);
             status.publish(&engine);
             let engine_handle = engine.clone();
-            let recheck_delay = run_blocking(move || run_round(&engine_handle, swarm_membership.as_ref())).await;
+            let recheck_delay = try_blocking(move || run_round(&engine_handle, swarm_membership.as_ref())).await;
             let error = recheck_delay.as_ref().err().map(|error| chain_of(error));
             liveness().set_feature_error(FIREWALL_FEATURE, error.clone());
             let recheck_delay = recheck_delay.unwrap_or(RECHECK_INTERVAL);
@@ -147,7 +147,7 @@ impl Engine {
     /// Waits until the agent of a new swarm member has tried to open its firewall ports. [`Self::diagnose_firewall`] reports whether it
     /// succeeded.
     pub(crate) async fn wait_for_firewall(&self) {
-        if !run_blocking(Firewall::list_active).await.is_ok_and(|firewalls| !firewalls.is_empty()) {
+        if !try_blocking(Firewall::list_active).await.is_ok_and(|firewalls| !firewalls.is_empty()) {
             return;
         }
         let is_pending = |status: Status| !status.is_settled || status.member.is_none_or(|member| !member.is_complete);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use skep_cluster::executor::NodeNetwork;
+use skep_cluster_model::executor::NodeNetwork;
 use skep_common::files::{self, Durability};
 use skep_routes::config::{Entry, Settings};
 

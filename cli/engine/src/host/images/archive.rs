@@ -76,7 +76,7 @@ impl Engine {
     ) -> Result<Vec<Loaded>> {
         let platform = PlatformChoice::read(request.platform.as_deref())?;
         let runtime = self.runtime()?;
-        let (archive, is_decompressed) = decompress_if_compressed(archive).map_err(Error::Pipe)?;
+        let (archive, is_decompressed) = decompress_if_compressed(archive).map_err(Error::pipe)?;
         let names = request.names.as_deref();
         let loaded_images =
             skep_image::load_stream(runtime.images(), archive, is_decompressed, platform.0.as_ref(), names, progress)?;

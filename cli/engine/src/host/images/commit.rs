@@ -121,7 +121,7 @@ impl Engine {
             return Err(Error::bad_argument(format!("operating system is not supported: {}", platform.os)));
         }
         let mut image_draft = Draft::new(runtime.images(), None)?;
-        add_complete_layer(&mut image_draft, decompress_bzip2_or_xz(archive).map_err(Error::Pipe)?)?;
+        add_complete_layer(&mut image_draft, decompress_bzip2_or_xz(archive).map_err(Error::pipe)?)?;
         // Omit the host's CPU variant, because it says nothing about which variant the imported binaries need.
         let platform = request.platform.0.clone().unwrap_or_else(|| Platform { variant: None, ..Platform::host() });
         let mut config_json = Map::new();
@@ -230,10 +230,10 @@ fn merge_config(edited_config: &mut EditedConfig, overrides: &Config) -> Result<
 
 /// Adds the container's changes as a layer; returns false, and adds no layer, if there are none.
 fn add_diff_layer(runtime: &Runtime, container_id: &str, should_pause: bool, image_draft: &mut Draft) -> Result<bool> {
-    let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
+    let (reader, mut writer) = skep_runtime::archive_pipe().map_err(Error::pipe)?;
     std::thread::scope(|scope| {
         let pack_diff = move || runtime.pack_changes(container_id, should_pause, &mut writer);
-        let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack_diff).map_err(Error::Pipe)?;
+        let pack_thread = std::thread::Builder::new().spawn_scoped(scope, pack_diff).map_err(Error::pipe)?;
         // This call owns the pipe's only read end, so the packing thread gets `EPIPE` if the call returns early.
         let add_result = add_layer_unless_empty(image_draft, reader);
         match pack_thread.join() {
@@ -243,16 +243,16 @@ fn add_diff_layer(runtime: &Runtime, container_id: &str, should_pause: bool, ima
                 add_result
             }
             Ok(pack_result) => pack_result.map_err(Error::from).and(add_result),
-            Err(_) => Err(Error::Pipe(io::Error::other("the thread that writes the layer archive exited early"))),
+            Err(_) => Err(Error::pipe(io::Error::other("the thread that writes the layer archive exited early"))),
         }
     })
 }
 
 fn add_layer_unless_empty(draft: &mut Draft, mut archive: impl Read) -> Result<bool> {
     let mut first_block = Vec::with_capacity(TAR_BLOCK_BYTES);
-    archive.by_ref().take(TAR_BLOCK_BYTES as u64).read_to_end(&mut first_block).map_err(Error::Pipe)?;
+    archive.by_ref().take(TAR_BLOCK_BYTES as u64).read_to_end(&mut first_block).map_err(Error::pipe)?;
     if first_block.iter().all(|byte| *byte == 0) {
-        io::copy(&mut archive, &mut io::sink()).map_err(Error::Pipe)?;
+        io::copy(&mut archive, &mut io::sink()).map_err(Error::pipe)?;
         return Ok(false);
     }
     draft.add_layer(Cursor::new(first_block).chain(archive))?;

@@ -14,17 +14,17 @@ use crate::error::{Error, Result};
 
 /// Stores the archive as it was received, and parses it meanwhile.
 pub(super) fn add_complete_layer(draft: &mut Draft, archive: impl Read) -> Result<()> {
-    let (reader, writer) = skep_runtime::archive_pipe().map_err(Error::Pipe)?;
+    let (reader, writer) = skep_runtime::archive_pipe().map_err(Error::pipe)?;
     thread::scope(|scope| {
-        let store = thread::Builder::new().spawn_scoped(scope, || draft.add_layer(reader)).map_err(Error::Pipe)?;
+        let store = thread::Builder::new().spawn_scoped(scope, || draft.add_layer(reader)).map_err(Error::pipe)?;
         let mut tee = Tee { source: archive, copy: writer, source_error: None };
         let parsed = read_to_end_marker(&mut tee);
         // After a parse error, the store needs the rest to report its own, more specific error.
         io::copy(&mut tee, &mut io::sink()).ok();
         drop(tee.copy);
         let stored =
-            store.join().map_err(|_| Error::Pipe(io::Error::other("the thread that stores the layer exited early")))?;
-        tee.source_error.map_or(Ok(()), |error| Err(Error::Pipe(error)))?;
+            store.join().map_err(|_| Error::pipe(io::Error::other("the thread that stores the layer exited early")))?;
+        tee.source_error.map_or(Ok(()), |error| Err(Error::pipe(error)))?;
         stored?;
         parsed.map_err(|error| Error::bad_argument(format!("nothing was imported: {error}")))
     })

@@ -26,7 +26,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotAManager`] if this node is not a swarm manager.
     pub async fn image_distribution(&self) -> Result<Vec<Distribution>> {
         let images = self.client().list_images().await?.into_iter();
-        let to_distribution = |image: skep_cluster::api::ImagePlaces| Distribution {
+        let to_distribution = |image: skep_cluster_api::ImagePlaces| Distribution {
             image: image.name,
             digest: image.digest,
             nodes: image.here,

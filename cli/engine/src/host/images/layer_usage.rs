@@ -1,7 +1,8 @@
 //! Which layers the images share, and what they take on disk.
 
-use skep_image::{Digest, Image};
 use std::collections::{BTreeMap, BTreeSet};
+
+use skep_image::{Digest, Image};
 
 /// Each layer's size, and the number of images that use it.
 pub(crate) struct Layers(BTreeMap<Digest, (u64, usize)>);

@@ -12,7 +12,7 @@ use crate::docker::image::Summary;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::images::layer_usage::Layers;
+use crate::host::images::layer_usage::Layers;
 use crate::time::parse_time_arg;
 
 /// Selects the images to list.

@@ -75,7 +75,7 @@ mod tests {
     use skep_runtime::Roots;
 
     use super::*;
-    use crate::images::ListImages;
+    use crate::host::images::ListImages;
 
     #[test]
     fn locally_created_image_is_listed_with_its_manifest() {

@@ -18,11 +18,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_base::image_events::{log_removal_events, pull_and_log_event};
+use skep_common::blocking::try_blocking;
 use skep_image::{
     Image, ImageConfig, ImageId, Platform, Progress, PullOptions, Pulled, Reference, Removed, StoreError,
 };
 use skep_runtime::Subject;
+use skep_runtime::asynchronous::image_events::{log_removal_events, pull_and_log_event};
 
 pub use self::archive::{LoadImages, SaveImages};
 pub use self::build::{BuildAccess, BuildImage, CancellationToken};
@@ -30,7 +31,6 @@ pub use self::commit::{CommitContainer, ImportImage};
 pub use self::distribution::Distribution;
 pub use self::list::ListImages;
 pub use self::registry::SearchImages;
-use crate::blocking::run_blocking;
 use crate::convert::container::to_go_set;
 use crate::docker::create::HealthConfig;
 use crate::docker::image as docker;
@@ -237,7 +237,7 @@ impl Engine {
         progress: &dyn Progress,
     ) -> Result<Pulled> {
         let engine = self.clone();
-        let runtime = run_blocking(move || engine.runtime()).await?;
+        let runtime = try_blocking(move || engine.runtime()).await?;
         Ok(pull_and_log_event(&runtime, reference, options, progress).await?)
     }
 
@@ -399,6 +399,11 @@ fn to_docker_config(config: &ImageConfig) -> docker::Config {
         shell: to_optional_list(&config.shell),
         ..docker::Config::default()
     }
+}
+
+/// Whether a pull has failed because the reference names another artifact, such as a signature.
+pub fn is_no_image(error: &Error) -> bool {
+    error.downcast_ref().is_some_and(skep_image::PullError::is_non_image_artifact)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Registry operations: `POST /images/NAME/push`, `GET /images/search`, `GET /distribution/NAME/json` and tag listing.
 
 use serde::{Deserialize, Serialize};
+use skep_common::blocking::try_blocking;
 use skep_image::{Progress, PullOptions, Pushed, Reference, SearchResult};
 
 use super::PlatformChoice;
-use crate::blocking::run_blocking;
 use crate::docker::image::{Descriptor, Distribution};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -39,7 +39,7 @@ impl Engine {
         progress: &dyn Progress,
     ) -> Result<Pushed> {
         let (engine, name, platform) = (self.clone(), reference.clone(), platform.clone());
-        let runtime = run_blocking(move || {
+        let runtime = try_blocking(move || {
             let runtime = engine.runtime()?;
             if platform.0.is_some() {
                 platform.check(&name.familiar_reference(), &runtime.images().resolve(&name.canonical())?)?;
@@ -49,7 +49,7 @@ impl Engine {
         .await?;
         let pushed_image = skep_image::push(runtime.images(), reference, options, progress).await?;
         let (reference, id) = (reference.clone(), pushed_image.id);
-        let record_event = run_blocking(move || {
+        let record_event = try_blocking(move || {
             let labels = runtime.images().image(&id)?.config.labels;
             runtime.journal().record_image_event(
                 "push",

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+use skep_common::blocking::try_blocking;
 
 use crate::DOCKER_VERSION;
-use crate::advertised::AdvertisedState;
-use crate::blocking::run_blocking;
 use crate::docker::info::{Component, Info, Named, Version};
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::host;
+use crate::host::advertised::AdvertisedState;
+use crate::host::properties;
 use crate::time::rfc3339;
 
 /// The default registry of `docker login`.
@@ -27,7 +27,7 @@ impl Engine {
     /// Same errors as [`Engine::info`].
     pub async fn daemon_info(&self) -> Result<Info> {
         let (info, engine) = (self.info().await?, self.clone());
-        run_blocking(move || Ok(with_daemon_fields(info, &AdvertisedState::load(&engine.roots().root)?.labels))).await
+        try_blocking(move || Ok(with_daemon_fields(info, &AdvertisedState::load(&engine.roots().root)?.labels))).await
     }
 }
 
@@ -71,7 +71,7 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
     Info {
         driver_status: Some(Vec::new()),
         memory_limit: Some(true),
-        swap_limit: Some(host::supports_swap_limit()),
+        swap_limit: Some(properties::supports_swap_limit()),
         cpu_cfs_period: Some(true),
         cpu_cfs_quota: Some(true),
         cpu_shares: Some(true),
@@ -84,11 +84,11 @@ fn with_daemon_fields(info: Info, labels: &BTreeMap<String, String>) -> Info {
         bridge_nf_iptables: Some(true),
         bridge_nf_ip6tables: Some(true),
         debug: Some(false),
-        n_fd: Some(host::open_file_count()),
+        n_fd: Some(properties::open_file_count()),
         n_goroutines: Some(0),
         n_events_listener: Some(0),
         system_time: Some(rfc3339(Some(Timestamp::now()))),
-        os_version: Some(host::operating_system_version()),
+        os_version: Some(properties::operating_system_version()),
         index_server_address: Some(DOCKER_HUB.to_owned()),
         registry_config: Some(into_json_object(json!({
             "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8"],
@@ -144,11 +144,11 @@ mod tests {
         let info = Info { root_dir: Some("/var/lib/skep".to_owned()), ..info };
         let response = serde_json::to_value(with_daemon_fields(info, &labels)).unwrap();
         // Current kernels no longer support the kernel memory limit.
-        let recorded = include_str!("../../tests/fixtures/info.json");
+        let recorded = include_str!("../../../tests/fixtures/info.json");
         assert_eq!(missing(recorded, &response), ["KernelMemory", "KernelMemoryTCP"]);
         assert_eq!(response["Labels"], json!(["disk=ssd"]));
         let version = serde_json::to_value(daemon_version("1.24", "1.55")).unwrap();
-        let recorded = include_str!("../../tests/fixtures/version.json");
+        let recorded = include_str!("../../../tests/fixtures/version.json");
         assert!(missing(recorded, &version).is_empty());
         assert_eq!(version["Components"][0]["Details"]["MinAPIVersion"], "1.24");
         assert_eq!(

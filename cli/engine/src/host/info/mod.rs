@@ -3,7 +3,7 @@
 mod daemon;
 
 use serde_json::{Map, Value, json};
-use skep_cluster::api::{InfoResponse, LocalState, PlacementStrategy};
+use skep_cluster_api::{InfoResponse, LocalState, PlacementStrategy};
 use skep_common::id_map::in_user_namespace;
 use skep_common::procfs::processor_count;
 use skep_runtime::cdi::Devices;
@@ -13,13 +13,11 @@ use skep_runtime::{LOG_DRIVERS, Runtime};
 
 pub use self::daemon::daemon_version;
 use crate::convert::ca::to_docker_external_ca;
-use crate::docker::API_VERSION;
-use crate::docker::info::Component;
-use crate::docker::info::{DiscoveredDevice, Info, Peer, SwarmInfo, Version};
-use crate::docker::swarm as docker_swarm;
+use crate::docker::info::{Component, DiscoveredDevice, Info, Peer, SwarmInfo, Version};
+use crate::docker::{API_VERSION, swarm as docker_swarm};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
-use crate::host;
+use crate::host::properties;
 use crate::{DOCKER_VERSION, VERSION};
 
 impl Engine {
@@ -61,7 +59,7 @@ impl Engine {
             devices.names().map(|name| DiscoveredDevice { source: "cdi".to_owned(), id: name.to_owned() });
         let cdi_devices: Vec<_> = cdi_devices.collect();
         Ok(Info {
-            id: host::machine_id(),
+            id: properties::machine_id(),
             containers: containers.len() as u64,
             containers_running: count_containers(|status| matches!(status, Status::Running)),
             containers_paused: count_containers(|status| status == Status::Paused),
@@ -71,13 +69,13 @@ impl Engine {
             logging_driver: "json-file".to_owned(),
             plugins: Some(builtin_plugins()),
             cgroup_driver: if cgroup::are_available() { "cgroupfs" } else { "none" }.to_owned(),
-            cgroup_version: Some(host::cgroup_version().to_owned()),
+            cgroup_version: Some(properties::cgroup_version().to_owned()),
             kernel_version: to_text(host.as_ref().map(|host| host.release())),
-            operating_system: host::operating_system(),
+            operating_system: properties::operating_system(),
             os_type: "linux".to_owned(),
             architecture: to_text(host.as_ref().map(|host| host.machine())),
             ncpu: processor_count() as u64,
-            mem_total: host::memory_bytes(),
+            mem_total: properties::memory_bytes(),
             name: to_text(host.as_ref().map(|host| host.nodename())),
             server_version: DOCKER_VERSION.to_owned(),
             swarm: inactive_swarm_info(),
@@ -86,7 +84,7 @@ impl Engine {
             discovered_devices: Some(cdi_devices).filter(|device_list| !device_list.is_empty()),
             warnings: Some(collect_host_warnings(&runtime, &devices)),
             cgroup_parent: Some(roots.cgroup_parent.clone()),
-            load_balancer: Some(host::load_balancer(runtime.net()).to_owned()),
+            load_balancer: Some(runtime.net().load_balancer().name().to_owned()),
             root_dir: Some(roots.root.to_string_lossy().into_owned()),
             run_root_dir: Some(roots.run_root.to_string_lossy().into_owned()),
             ..Info::default()

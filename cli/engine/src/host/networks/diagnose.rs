@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::ListNodesRequest;
-use skep_cluster::model::{Node, TunnelEnd};
+use skep_cluster_api::ListNodesRequest;
+use skep_cluster_model::{Node, TunnelEnd};
 use skep_net::Finding;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -15,8 +15,8 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::host::hostname;
-use crate::host_checks::Command;
+use crate::host::checks::Command;
+use crate::host::properties::hostname;
 
 /// The timeout for one node's diagnosis, which probes all other nodes and waits for unresponsive ones.
 const NODE_DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,7 +134,7 @@ fn explain_address_mismatches(diagnoses: &mut [Examined], nodes: &[Node]) {
 
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::NodeState::{Down, Ready};
+    use skep_cluster_api::NodeState::{Down, Ready};
 
     use super::*;
 

@@ -2,12 +2,12 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{Annotations, ListNetworksRequest, Network as SwarmNetwork, NetworkSpec};
+use skep_cluster_api::{Annotations, ListNetworksRequest, Network as SwarmNetwork, NetworkSpec};
+use skep_common::blocking::try_blocking;
 use skep_common::names::natural_order;
 use skep_net::{NetworkDefinition, OverlayIntent};
 
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::convert::network;
 use crate::docker::network::Network;
 use crate::engine::Engine;
@@ -66,7 +66,7 @@ impl Engine {
         let (entries, swarm_error) = self.list_local_and_swarm_networks().await?;
         let (engine, list_request, listed_networks) =
             (self.clone(), request.clone(), request.apply_filters(&names, entries, swarm_error));
-        run_blocking(move || engine.apply_dangling_filter(&list_request, listed_networks)).await
+        try_blocking(move || engine.apply_dangling_filter(&list_request, listed_networks)).await
     }
 
     /// [`Self::list_networks`] without an async runtime: blocks. Returns `None` if this node is in a swarm, which must
@@ -110,7 +110,7 @@ impl Engine {
     /// All networks by name, and the error if swarm networks could not be listed.
     pub(super) async fn list_local_and_swarm_networks(&self) -> Result<(Vec<Entry>, Option<Error>)> {
         let engine = self.clone();
-        let mut entries = run_blocking(move || engine.list_local_networks()).await?;
+        let mut entries = try_blocking(move || engine.list_local_networks()).await?;
         let (swarm_networks, swarm_error) = match self.list_swarm_networks().await {
             Ok(networks) => (networks, None),
             Err(error) => (Vec::new(), Some(error)),
@@ -134,7 +134,7 @@ impl Engine {
             Ok(response) => Ok(response.networks),
             Err(error) if error.kind() == ErrorKind::NotAManager => {
                 let engine = self.clone();
-                let local_overlays = run_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;
+                let local_overlays = try_blocking(move || Ok(engine.runtime()?.net().overlays()?)).await?;
                 Ok(local_overlays.into_iter().map(self::overlay_to_swarm_network).collect())
             }
             Err(error) => Err(error.into()),

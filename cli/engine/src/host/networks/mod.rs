@@ -11,9 +11,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use skep_cluster::api::{
+use skep_cluster_api::{
     Annotations, CreateNetworkRequest, GetNetworkRequest, GetNetworkResponse, IpamConfig, NetworkSpec as SwarmSpec,
 };
+use skep_common::blocking::try_blocking;
 use skep_net::{Ipv6Pool, NetworkDefinition, NetworkDriver, NetworkSpec, NetworkView};
 
 pub use self::diagnose::Examined;
@@ -21,7 +22,6 @@ pub use self::list::{ListNetworks, ListedNetworks, is_builtin};
 pub use self::remove::{PruneNetworks, PrunedNetworks};
 pub use self::status::{Status, status};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::convert::network;
 pub(crate) use crate::convert::network::BRIDGE_OPTION;
 use crate::docker::network::{CreateRequest, IpamConfig as IpamPool, Network};
@@ -70,7 +70,7 @@ impl Engine {
     pub async fn create_network(&self, request: &CreateRequest) -> Result<String> {
         self.reject_duplicate_network_name(request).await?;
         let (engine, owned_request) = (self.clone(), request.clone());
-        match run_blocking(move || engine.create_network_blocking(&owned_request)).await? {
+        match try_blocking(move || engine.create_network_blocking(&owned_request)).await? {
             Some(network_id) => Ok(network_id),
             None => self.create_overlay(request).await,
         }
@@ -91,7 +91,7 @@ impl Engine {
     /// As [`Self::create_network`].
     pub(crate) async fn migrate_network(&self, request: &CreateRequest) -> Result<String> {
         let (engine, owned_request) = (self.clone(), request.clone());
-        match run_blocking(move || engine.create_local_network(&owned_request, true)).await? {
+        match try_blocking(move || engine.create_local_network(&owned_request, true)).await? {
             Some(network_id) => Ok(network_id),
             None => self.create_overlay(request).await,
         }
@@ -155,7 +155,7 @@ impl Engine {
     /// network is not on this host and the swarm cannot be queried.
     pub async fn inspect_network(&self, name: &str) -> Result<Network> {
         let (engine, owned_name) = (self.clone(), name.to_owned());
-        match run_blocking(move || engine.inspect_network_blocking(&owned_name)).await? {
+        match try_blocking(move || engine.inspect_network_blocking(&owned_name)).await? {
             Some(network) => Ok(network),
             None => self.inspect_overlay(name).await,
         }
@@ -247,7 +247,7 @@ impl Engine {
 
     async fn local_network_view_async(&self, name: &str) -> Result<Option<NetworkView>> {
         let (engine, owned_name) = (self.clone(), name.to_owned());
-        run_blocking(move || engine.local_network_view(&owned_name)).await
+        try_blocking(move || engine.local_network_view(&owned_name)).await
     }
 
     fn local_network_view(&self, name: &str) -> Result<Option<NetworkView>> {

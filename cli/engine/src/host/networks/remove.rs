@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::RemoveNetworkRequest;
+use skep_cluster_api::RemoveNetworkRequest;
+use skep_common::blocking::try_blocking;
 use skep_runtime::Subject;
 
 use super::ResolvedNetwork;
 use super::list::{Entry, is_builtin};
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
@@ -67,7 +67,7 @@ impl Engine {
     /// error for a swarm network.
     pub async fn remove_network(&self, name: &str) -> Result<()> {
         let (engine, network) = (self.clone(), name.to_owned());
-        match run_blocking(move || engine.remove_network_blocking(&network)).await? {
+        match try_blocking(move || engine.remove_network_blocking(&network)).await? {
             true => Ok(()),
             false => self.remove_overlay(name).await,
         }
@@ -87,7 +87,7 @@ impl Engine {
                 match runtime.remove_network(network.id.as_str()) {
                     Ok(_) => Ok(true),
                     // Users of the library match on this variant.
-                    Err(skep_runtime::Error::Network(error)) => Err(Error::Network(*error)),
+                    Err(skep_runtime::Error::Network(error)) => Err(Error::from(*error)),
                     Err(error) => Err(error.into()),
                 }
             }
@@ -110,7 +110,7 @@ impl Engine {
             ResolvedNetwork::Swarms(response) => response.network.unwrap_or_default().id,
             ResolvedNetwork::Machines(view) => {
                 let engine = self.clone();
-                return run_blocking(move || engine.remove_network_blocking(view.id.as_str()).map(drop)).await;
+                return try_blocking(move || engine.remove_network_blocking(view.id.as_str()).map(drop)).await;
             }
         };
         self.connect_to_local_agent().await?.remove_network(RemoveNetworkRequest { r#ref: id }).await?;
@@ -132,7 +132,7 @@ impl Engine {
             }
         }
         let engine = self.clone();
-        run_blocking(move || engine.log_network_prune_event()).await?;
+        try_blocking(move || engine.log_network_prune_event()).await?;
         Ok(pruned_networks)
     }
 

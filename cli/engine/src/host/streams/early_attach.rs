@@ -1,6 +1,6 @@
 //! Early attach: connects to a container's streams before it has started.
 
-use skep_base::streams::await_session;
+use skep_runtime::asynchronous::await_session;
 use skep_runtime::{Ahead, Attach};
 
 use super::AsyncSession;

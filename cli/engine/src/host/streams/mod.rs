@@ -7,19 +7,18 @@ mod early_attach;
 mod keys;
 mod progress;
 
-pub use self::early_attach::Attachment;
-pub use keys::{DetachKeys, parse_detach_keys};
-pub use progress::{ProgressReporter, progress};
-pub use skep_base::streams::{AsyncSession, SessionInput, WaitCondition, events, logs, stats, wait};
-
 use std::time::Duration;
 
 use futures::Stream;
+use skep_common::blocking::{blocking_read, try_blocking};
+pub use skep_runtime::asynchronous::{AsyncSession, SessionInput, WaitCondition, events, logs, stats, wait};
 use skep_runtime::{Attach, ExecOptions, LogEntry, LogOptions, Runtime, StatsSample};
 
-use crate::blocking::{blocking_read, run_blocking};
+pub use self::early_attach::Attachment;
 use crate::engine::Engine;
 use crate::error::Result;
+pub use keys::{DetachKeys, parse_detach_keys};
+pub use progress::{ProgressReporter, progress};
 
 impl Engine {
     /// Runs a process in a container; returns once it has started.
@@ -113,7 +112,7 @@ impl Engine {
         work: impl FnOnce(&Runtime) -> skep_runtime::Result<T> + Send + 'static,
     ) -> Result<T> {
         let engine = self.clone();
-        run_blocking(move || Ok(work(&engine.runtime()?)?)).await
+        try_blocking(move || Ok(work(&engine.runtime()?)?)).await
     }
 
     /// Runs short, blocking, read-only work on another thread.

@@ -10,7 +10,7 @@ use skep_image::{Digest, LayerEvent, Progress};
 use tokio::sync::Notify;
 
 use crate::docker::progress::{Detail, Line};
-use crate::images::words;
+use crate::host::images::words;
 
 /// The queue length for a slow reader at which byte-count lines are dropped; later ones supersede them.
 const COUNTS_MAX: usize = 256;

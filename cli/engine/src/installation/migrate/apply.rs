@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use skep_common::blocking::try_blocking;
 use skep_image::{Progress, Reference, pin_image_to_digest};
 
 use super::client::Docker;
 use super::inventory::{COPY_TAG_PREFIX, Image};
 use super::local::Drafts;
 use super::plan::{ContainerCreation, Item, MigrationWork, Start, VolumeCopy};
-use crate::blocking::run_blocking;
-use crate::containers::RemoveContainer;
 use crate::docker::create::{Config, CreateResponse};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::images::LoadImages;
-use crate::volumes::SOURCE_LABEL;
+use crate::host::containers::RemoveContainer;
+use crate::host::images::LoadImages;
+use crate::host::volumes::SOURCE_LABEL;
 
 fn step_error(items: &[&Item], error: Error) -> Error {
     let names: Vec<&str> = items.iter().map(|item| item.name.as_str()).collect();
@@ -106,16 +106,16 @@ impl Engine {
             }
             Some(MigrationWork::Names(image_id, names)) => {
                 let (image_id, names) = (image_id.clone(), names.clone());
-                run_blocking(move || engine.name_image(&image_id, &names)).await?;
+                try_blocking(move || engine.name_image(&image_id, &names)).await?;
             }
             Some(MigrationWork::Volume(request)) => {
                 let request = request.clone();
-                run_blocking(move || engine.create_volume(&request)).await?;
+                try_blocking(move || engine.create_volume(&request)).await?;
             }
             Some(MigrationWork::Files(VolumeCopy { from, labels, is_anonymous, writers })) => {
                 let (pair, labels, is_anonymous, writers) =
                     (self.volume_pair(&name, from)?, labels.clone(), *is_anonymous, *writers);
-                run_blocking(move || pair.copy_here(&labels, is_anonymous, writers)).await?;
+                try_blocking(move || pair.copy_here(&labels, is_anonymous, writers)).await?;
             }
             Some(MigrationWork::Network(request)) => {
                 let id = self.migrate_network(request).await?;
@@ -132,7 +132,7 @@ impl Engine {
             Some(MigrationWork::Stop { is_copy }) => return self.stop_for_docker(&name, *is_copy).await,
             Some(MigrationWork::Return(original)) => {
                 let pair = self.volume_pair(&name, original)?;
-                let old_files = run_blocking(move || pair.copy_back()).await?;
+                let old_files = try_blocking(move || pair.copy_back()).await?;
                 return Ok(Vec::from_iter(old_files.map(|it| format!("docker's old files are in {}", it.display()))));
             }
             Some(MigrationWork::Image(..)) | None => {}
@@ -157,7 +157,7 @@ impl Engine {
         let ContainerCreation { request, image, volumes, compose_request, layer, start } = creation;
         let (engine, mut request, mut image, volumes) =
             (self.clone(), (**request).clone(), image.clone(), volumes.clone());
-        let request = run_blocking(move || {
+        let request = try_blocking(move || {
             // Creating the container would create an empty volume in the place of one whose step has failed.
             volumes.iter().try_for_each(|name| engine.runtime()?.volumes().get(name).map(drop).map_err(Error::from))?;
             image.ids.extend(engine.load_saved()?.images.remove(&image.ids.first().cloned().unwrap_or_default()));
@@ -168,7 +168,7 @@ impl Engine {
         });
         let CreateResponse { id, mut warnings } = self.create_container(request.await?).await?;
         let (engine, compose_request, layer) = (self.clone(), compose_request.clone(), layer.clone());
-        run_blocking(move || {
+        try_blocking(move || {
             engine.remember_container(&id)?;
             engine.edit_saved(|saved| saved.requests.extend(compose_request.map(|it| (id.clone(), *it))))?;
             layer.map_or(Ok(()), |layer| engine.copy_layer(&id, &layer))
@@ -192,7 +192,7 @@ impl Engine {
         }
         let (engine, name, volumes, layer) =
             (self.clone(), name.to_owned(), start.volumes.clone(), start.layer.clone());
-        run_blocking(move || {
+        try_blocking(move || {
             if engine.inspect_container(&name, false)?.state.running {
                 return Ok(Vec::new());
             }

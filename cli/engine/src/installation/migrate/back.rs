@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skep_common::blocking::try_blocking;
 use skep_runtime::StopOptions;
 use tokio::time::{Instant, sleep};
 
@@ -12,14 +13,13 @@ use super::copies::Relation;
 use super::inventory::DockerInventory;
 use super::plan::{Item, Kind, MigrationWork, Plan};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
-use crate::containers::UpdateContainer;
 use crate::docker::container::Container;
 use crate::docker::create::{RestartPolicy, UpdateRequest};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
+use crate::host::containers::UpdateContainer;
+use crate::host::volumes::SOURCE_LABEL;
 use crate::swarm::AgentProgram;
-use crate::volumes::SOURCE_LABEL;
 
 /// Other managers may have left already, so that there is no leader to ask.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,7 +127,7 @@ impl Engine {
     /// The networks cannot be read, or a bridge cannot be removed.
     pub async fn finish_way_back(&self) -> Result<()> {
         let engine = self.clone();
-        run_blocking(move || {
+        try_blocking(move || {
             let networks = engine.runtime()?.net().networks().list()?;
             Ok(networks
                 .iter()
@@ -141,7 +141,7 @@ impl Engine {
     /// a copy of Docker's container, but no other.
     pub(super) async fn stop_for_docker(&self, name: &str, is_copy: bool) -> Result<Vec<String>> {
         let (engine, name) = (self.clone(), name.to_owned());
-        run_blocking(move || {
+        try_blocking(move || {
             let restart_policy = Some(RestartPolicy { name: "no".to_owned(), ..RestartPolicy::default() });
             engine.update_container(
                 &name,

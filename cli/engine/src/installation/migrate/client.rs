@@ -13,12 +13,12 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use skep_common::blocking::try_blocking;
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::docker::API_VERSION;
 use crate::error::{Error, Result, chain_of};
 
@@ -102,7 +102,7 @@ impl Docker {
             self.send_get_request(&format!("/images/get?{}", names.join("&"))).await?;
         let bytes = response.into_body().into_data_stream().map_err(io::Error::other);
         let mut archive = SyncIoBridge::new(StreamReader::new(Box::pin(bytes)));
-        run_blocking(move || consume_archive(&mut archive)).await
+        try_blocking(move || consume_archive(&mut archive)).await
     }
 
     pub(super) async fn send_get_request(&self, path: &str) -> Result<DaemonResponse> {

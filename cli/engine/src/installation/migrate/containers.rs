@@ -8,12 +8,12 @@ use skep_common::mount_point::same_place;
 use skep_runtime::config::TASK_LABEL;
 
 use super::inventory::DockerInventory;
-use crate::containers::CreateContainer;
 use crate::convert::container::mounts::parse_bind;
 use crate::docker::Named;
 use crate::docker::container::{Container, MountPoint};
 use crate::docker::create::{Config, CreateRequest, EndpointSettings, HostConfig, NetworkingConfig, Resources};
 use crate::docker::mount::{Mount, VolumeOptions};
+use crate::host::containers::CreateContainer;
 
 /// The label in which task containers have their service's name.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.name";

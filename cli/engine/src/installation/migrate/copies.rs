@@ -22,7 +22,7 @@ use super::owners::{shift_owners, to_container_id, to_host_id};
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::volumes::SOURCE_LABEL;
+use crate::host::volumes::SOURCE_LABEL;
 
 /// How a local volume relates to Docker's volume of the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -44,7 +44,7 @@ impl Engine {
             add("firewall", format!("`{rule}` does not protect skep's ports: write it anew (docs/firewalls.md)"));
         }
         let ports = Vec::from_iter(docker.exposed_ports());
-        if docker.daemon.has_no_rules && !crate::firewall::leaves_ports_to_firewall() && !ports.is_empty() {
+        if docker.daemon.has_no_rules && !crate::host::firewall::leaves_ports_to_firewall() && !ports.is_empty() {
             add(
                 "firewall",
                 "dockerd has --iptables=false, so the host's input rules limit its published ports, but not skep's"

@@ -13,7 +13,6 @@ use super::client::Docker;
 use super::containers::{compose_label, is_swarm_task, redirect_mounts, to_create_request};
 use super::observed::{Daemon, Observed};
 use crate::ErrorKind;
-use crate::containers::CreateContainer;
 use crate::docker::blob::Blob;
 use crate::docker::container::Container;
 use crate::docker::info::SwarmInfo;
@@ -24,6 +23,7 @@ use crate::docker::service::Service;
 use crate::docker::task::Task;
 use crate::docker::volume::Volume;
 use crate::error::{Error, Result};
+use crate::host::containers::CreateContainer;
 
 /// The Docker network option that sets a custom bridge name.
 pub(super) const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";

@@ -1,6 +1,6 @@
 //! Docker's firewall rules: those of the user, which do not move, and those that dockerd leaves behind. Everything here blocks.
 
-use crate::firewall::tool;
+use crate::host::firewall::tool;
 
 const PROGRAMS: [&str; 2] = ["iptables", "ip6tables"];
 

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
+use skep_common::blocking::try_blocking;
+
 use super::containers::{container_name, is_copy, is_one_off, user_network_names};
 use super::copies::Relation;
 use super::disk::DockerDisk;
@@ -12,9 +14,6 @@ use super::networks;
 use super::saved::Saved;
 use super::swarm::named_volumes;
 use crate::ErrorKind;
-use crate::blobs::{BlobKind, ListBlobs};
-use crate::blocking::run_blocking;
-use crate::containers::ListContainers;
 use crate::docker::blob::{Blob, Data};
 use crate::docker::container::Container;
 use crate::docker::network::Network;
@@ -24,9 +23,11 @@ use crate::docker::volume::Volume;
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::filters::Filters;
-use crate::networks::ListNetworks;
-use crate::nodes::ListNodes;
-use crate::services::ListServices;
+use crate::host::containers::ListContainers;
+use crate::host::networks::ListNetworks;
+use crate::swarm::blobs::{BlobKind, ListBlobs};
+use crate::swarm::nodes::ListNodes;
+use crate::swarm::services::ListServices;
 
 /// The objects that already exist on this skep node, for comparison with Docker's.
 #[derive(Debug, Default)]
@@ -98,7 +99,7 @@ impl Engine {
         let swarm = if is_manager { Some(self.local_swarm_inventory(docker).await?) } else { None };
         let (engine, mut owned) = (self.clone(), std::mem::take(docker));
         let mut local = LocalInventory { is_switch, networks, swarm, ..LocalInventory::default() };
-        (*docker, local) = run_blocking(move || {
+        (*docker, local) = try_blocking(move || {
             let saved = engine.load_saved()?;
             local.find_interrupted(&owned, &saved)?;
             engine.compare_volumes(&owned, &mut local)?;

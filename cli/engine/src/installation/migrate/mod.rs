@@ -39,6 +39,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 
+use skep_common::blocking::try_blocking;
 use skep_common::files::{self, FileLock};
 
 pub use self::client::Docker;
@@ -46,7 +47,6 @@ use self::differences::Differences;
 use self::disk::DockerDisk;
 use self::inventory::DockerInventory;
 pub use self::plan::{Item, Kind, MigrationAction, MigrationOptions, Part, Plan, VolumeMode};
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
 use crate::swarm::AgentProgram;
@@ -84,7 +84,7 @@ impl Engine {
         let losses = losses::find_host_losses(&inventory);
         let (daemon, layers) = docker.find_layers(&inventory).await;
         let engine = self.clone();
-        let inventory = run_blocking(move || {
+        let inventory = try_blocking(move || {
             let observed =
                 inventory.containers.iter().filter_map(|it| Some((it.id.clone(), observed::Observed::of(it)?)));
             engine.edit_saved(|saved| {
@@ -136,7 +136,7 @@ impl Engine {
         let migration = Migration { plan, losses, foreseen, _lock: lock };
         if !is_dry_run {
             self.check_foreseen_differences(&migration)?;
-            run_blocking(move || disk::remove_idle_links(&saved.inventory()?)).await?;
+            try_blocking(move || disk::remove_idle_links(&saved.inventory()?)).await?;
         }
         Ok(Some(migration))
     }
@@ -149,7 +149,7 @@ impl Engine {
     pub async fn finish_switch(&self, migration: &Migration, options: &MigrationOptions) -> Result<Vec<String>> {
         let mut warnings = self.await_workload(&migration.plan).await?;
         let engine = self.clone();
-        run_blocking(move || {
+        try_blocking(move || {
             let differences = engine.compare_copies(&engine.load_saved()?.inventory()?)?;
             engine.check_accepted(differences, "the containers run, but differ from docker's")
         })
@@ -168,7 +168,7 @@ impl Engine {
     /// The host is not prepared, dockerd is running, or another migration is running.
     pub async fn reverse_migration(&self, agent: AgentProgram) -> Result<Migration> {
         let engine = self.clone();
-        run_blocking(move || {
+        try_blocking(move || {
             let (lock, inventory) = (engine.lock_migration()?, engine.load_saved()?.inventory()?);
             DockerDisk::read(&inventory)?.check_stopped()?;
             Ok(Migration {
@@ -196,7 +196,7 @@ impl Engine {
         let plan = plan::build_migration_plan(&docker, &local, options);
         let (engine, moves_containers) =
             (self.clone(), options.only.is_empty() || options.only.contains(&Part::Containers));
-        run_blocking(move || {
+        try_blocking(move || {
             let plan =
                 plan.reject_containers(|request| engine.check_container(request).err().map(|error| chain_of(&error)));
             Ok((plan, if moves_containers { Self::foresee_differences(&docker, is_switch)? } else { Vec::new() }))

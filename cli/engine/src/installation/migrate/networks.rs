@@ -6,8 +6,8 @@ use ipnet::IpNet;
 
 use super::inventory::{BRIDGE_OPTION, bridge_name};
 use super::local::LocalInventory;
-use crate::compose::drift::protective_options;
 use crate::docker::network::{CreateRequest, Ipam, IpamConfig, Network};
+use crate::host::compose::drift::protective_options;
 
 /// Networks that are predefined in both Docker and skep.
 const BUILTIN: [&str; 5] = ["bridge", "host", "none", "docker_gwbridge", skep_net::GATEWAY_BRIDGE];

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use skep_common::blocking::try_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::plan::{Item, MigrationWork, Plan};
-use crate::blocking::run_blocking;
 use crate::docker::container::State;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::services::ListServices;
-use crate::services::tasks::{ListTasks, ListedTask};
+use crate::swarm::services::ListServices;
+use crate::swarm::services::tasks::{ListTasks, ListedTask};
 
 /// How long the services, or a container that another depends on, may take.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -21,7 +21,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 impl Engine {
     async fn container_state(&self, name: &str) -> Result<State> {
         let (engine, name) = (self.clone(), name.to_owned());
-        run_blocking(move || Ok(engine.inspect_container(&name, false)?.state)).await
+        try_blocking(move || Ok(engine.inspect_container(&name, false)?.state)).await
     }
 
     /// Waits until a container that has a health check is healthy.

@@ -16,16 +16,16 @@ use super::copies::Writers;
 use super::inventory::{DockerInventory, Image, copy_name};
 use super::local::{Drafts, LocalInventory};
 use super::{containers, networks, observed};
-use crate::blobs::BlobKind;
-use crate::containers::CreateContainer;
 use crate::docker::blob::BlobSpec;
 use crate::docker::container::Container;
 use crate::docker::network::{self, Network};
 use crate::docker::service::ServiceSpec;
 use crate::docker::volume;
 use crate::error::{Error, Result};
-use crate::nodes::NodeChange;
+use crate::host::containers::CreateContainer;
 use crate::swarm::AgentProgram;
+use crate::swarm::blobs::BlobKind;
+use crate::swarm::nodes::NodeChange;
 
 /// Images requested in one batch. Their shared layers are transferred once, and an interruption loses at most one
 /// batch.

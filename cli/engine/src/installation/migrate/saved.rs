@@ -19,9 +19,9 @@ use super::containers::container_name;
 use super::inventory::DockerInventory;
 use super::layers::CopiedLayer;
 use super::observed::{Daemon, Observed};
-use crate::containers::CreateContainer;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::host::containers::CreateContainer;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

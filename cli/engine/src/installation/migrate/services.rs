@@ -1,21 +1,21 @@
 //! Creates a migrated service so that it uses the copied image and finds the copied data.
 
+use skep_common::blocking::try_blocking;
 use skep_image::{PullOptions, Reference};
 
 use super::inventory::copy_name;
 use super::plan::{Homes, ServiceCreation};
-use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::docker::service::ServiceSpec;
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
-use crate::services::image::Pinning;
-use crate::volumes::SOURCE_LABEL;
+use crate::host::volumes::SOURCE_LABEL;
+use crate::swarm::services::image::Pinning;
 
 impl Engine {
     pub(super) async fn migrate_service(&self, creation: &ServiceCreation) -> Result<Vec<String>> {
         let (engine, volumes) = (self.clone(), creation.local_volumes.clone());
-        run_blocking(move || engine.require_current_volumes(&volumes)).await?;
+        try_blocking(move || engine.require_current_volumes(&volumes)).await?;
         let (swarm, mut spec) = (self.swarm().await?, creation.spec.clone());
         let Homes { volumes, hosts } = &creation.homes;
         let assign_volumes = async || {
@@ -49,7 +49,7 @@ impl Engine {
         let Ok(original) = image.parse::<Reference>() else { return Ok(None) };
         let Some(name) = copy_name(&original) else { return Ok(None) };
         let (engine, text) = (self.clone(), name.familiar_reference());
-        let pinned = match run_blocking(move || Ok(engine.runtime()?.images().resolve(&text)?)).await {
+        let pinned = match try_blocking(move || Ok(engine.runtime()?.images().resolve(&text)?)).await {
             Ok(local) => swarm.share_image(local.id, vec![original.clone()]).await?.pop(),
             Err(_) => match swarm.client().seek_image(name.canonical()).await.as_deref() {
                 Ok([copy]) => copy.digest.parse().ok().map(|digest| original.with_digest(digest)),

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use skep_cluster::model::DATA_LABEL;
+use skep_cluster_model::DATA_LABEL;
 
 use super::inventory::{DockerSwarmInventory, is_down};
 use super::local::LocalSwarmInventory;
 use super::networks;
 use super::plan::{Homes, Item, Kind, MigrationAction, MigrationWork, Planner, ServiceCreation, removal_hint};
-use crate::blobs::BlobKind;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::mount::Mount;
 use crate::docker::network::Network;
@@ -16,10 +15,11 @@ use crate::docker::node::Node;
 use crate::docker::parse_json_time;
 use crate::docker::service::{NetworkAttachmentConfig, Service, ServiceSpec};
 use crate::error::chain_of;
-use crate::nodes::NodeChange;
-use crate::services;
-use crate::services::compare::Comparison;
-use crate::volumes::SOURCE_LABEL;
+use crate::host::volumes::SOURCE_LABEL;
+use crate::swarm::blobs::BlobKind;
+use crate::swarm::nodes::NodeChange;
+use crate::swarm::services;
+use crate::swarm::services::compare::Comparison;
 
 /// The reason why swarm objects are not migrated to a node outside a swarm.
 const NO_MANAGER: &str = "this node is not a manager of a skep swarm: stop dockerd, run skep swarm init or join as a manager, and \

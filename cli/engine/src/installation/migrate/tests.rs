@@ -13,14 +13,14 @@ use super::plan::{
     Item, Kind, MigrationAction, MigrationOptions, MigrationWork, Part, Plan, VolumeMode, build_migration_plan,
 };
 use super::{containers, networks};
-use crate::containers::CreateContainer;
 use crate::docker::container::Container;
 use crate::docker::volume::{List, Volume};
 use crate::engine::Engine;
+use crate::host::containers::CreateContainer;
 
 macro_rules! answer {
     ($name:literal) => {
-        read(include_str!(concat!("../../tests/fixtures/", $name, ".json")))
+        read(include_str!(concat!("../../../tests/fixtures/", $name, ".json")))
     };
 }
 

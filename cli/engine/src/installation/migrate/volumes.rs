@@ -7,7 +7,7 @@ use super::copies::{Relation, Writers};
 use super::plan::{Item, Kind, MigrationWork, Planner, UNUSED, VolumeCopy, VolumeMode, removal_hint};
 use crate::docker::container::Container;
 use crate::docker::volume::{CreateRequest, Volume};
-use crate::volumes::{ANONYMOUS_LABEL, SOURCE_LABEL};
+use crate::host::volumes::{ANONYMOUS_LABEL, SOURCE_LABEL};
 
 impl Planner<'_> {
     pub(super) fn plan_volume(&self, volume: &Volume) -> Item {

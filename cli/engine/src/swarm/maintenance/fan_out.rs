@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use serde::de::DeserializeOwned;
-use skep_cluster::api::{ListServicesRequest, ListVolumesRequest, ListVolumesResponse, MountType, VolumePhase};
+use skep_cluster_api::{ListServicesRequest, ListVolumesRequest, ListVolumesResponse, MountType, VolumePhase};
 use skep_common::names::natural_order;
 use tokio::time::timeout;
 
@@ -17,7 +17,7 @@ use crate::docker::node::Node;
 use crate::docker::volume::Volume;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::nodes::ListNodes;
+use crate::swarm::nodes::ListNodes;
 
 /// The maximum number of nodes that handle a request concurrently.
 const CONCURRENCY: usize = 32;
@@ -176,7 +176,7 @@ fn volumes_to_spare(
 
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::{VolumeCopy, VolumeOperation, VolumeStatus, VolumeUser};
+    use skep_cluster_api::{VolumeCopy, VolumeOperation, VolumeStatus, VolumeUser};
 
     use super::*;
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::ListReleaseImagesRequest;
+use skep_cluster_api::ListReleaseImagesRequest;
 use skep_worker::ServiceImages;
 
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::images::{PruneImages, PrunedImages};
+use crate::host::images::{PruneImages, PrunedImages};
 
 /// How long an image prune waits for the managers to list the images to keep. The timeout is short because the managers may be unresponsive
 /// due to the full disk that the prune is meant to free.

@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_common::blocking::try_blocking;
 use skep_runtime::config::{MountType, TASK_LABEL};
 use skep_worker::ServiceImages;
 use tokio::time::{Instant, sleep};
 
 use super::messages::{NodeDiskUsage, NodePrune, PruneReport, PruneSelection, Request};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
-use crate::containers::PruneContainers;
 use crate::docker::volume::Volume;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
 use crate::filters::Filters;
-use crate::images::PruneImages;
-use crate::networks::PruneNetworks;
-use crate::usage::Kind;
-use crate::usage_history::{read_local_requests, read_local_series};
-use crate::volumes::PruneVolumes;
+use crate::host::containers::PruneContainers;
+use crate::host::images::PruneImages;
+use crate::host::networks::PruneNetworks;
+use crate::host::usage::Kind;
+use crate::host::volumes::PruneVolumes;
+use crate::swarm::usage_history::{read_local_requests, read_local_series};
 
 /// How long the containers of removed tasks may keep a volume in use.
 const TASK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,7 +41,7 @@ impl Engine {
         let engine = self.clone();
         let response = match request {
             Request::DiskUsage { verbose } => {
-                let usage = run_blocking(move || engine.disk_usage(&Kind::ALL)).await?;
+                let usage = try_blocking(move || engine.disk_usage(&Kind::ALL)).await?;
                 let usage_totals = Kind::ALL.map(|kind| kind.totals(&usage));
                 serde_json::to_vec(&NodeDiskUsage {
                     totals: usage_totals,
@@ -49,25 +49,25 @@ impl Engine {
                 })
             }
             Request::LogArchive(request) => {
-                serde_json::to_vec(&run_blocking(move || engine.manage_log_archive(&request)).await?)
+                serde_json::to_vec(&try_blocking(move || engine.manage_log_archive(&request)).await?)
             }
             Request::VolumeUsage { filters } => {
-                serde_json::to_vec(&run_blocking(move || engine.measure_volumes(&filters)).await?)
+                serde_json::to_vec(&try_blocking(move || engine.measure_volumes(&filters)).await?)
             }
             Request::Prune { selection, spared_volumes } => {
                 serde_json::to_vec(&self.prune_selection(selection.normalize()?, spared_volumes, service_images).await)
             }
             Request::UsageHistory { service_id, end_age_ms } => {
                 let read_series = move || read_local_series(&engine.roots().root, service_id.as_deref(), end_age_ms);
-                serde_json::to_vec(&run_blocking(read_series).await?)
+                serde_json::to_vec(&try_blocking(read_series).await?)
             }
             Request::RouteHistory { route, end_age_ms } => {
                 let read_series = move || read_local_requests(&engine.roots().root, &route, end_age_ms);
-                serde_json::to_vec(&run_blocking(read_series).await?)
+                serde_json::to_vec(&try_blocking(read_series).await?)
             }
             Request::RemoveVolume { name, created_at } => {
                 self.wait_for_tasks_to_release(&name).await?;
-                run_blocking(move || engine.remove_volume_created_at(&name, &created_at)).await?;
+                try_blocking(move || engine.remove_volume_created_at(&name, &created_at)).await?;
                 serde_json::to_vec(&())
             }
         };
@@ -79,7 +79,7 @@ impl Engine {
         let deadline = Instant::now() + TASK_REMOVAL_TIMEOUT;
         while Instant::now() < deadline {
             let engine = self.clone();
-            let mut task_containers = run_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
+            let mut task_containers = try_blocking(move || Ok(engine.runtime()?.list(true)?)).await?;
             task_containers.retain(|container| container.labels.contains_key(TASK_LABEL));
             let mounts_this_volume =
                 |mount_type: &MountType| matches!(mount_type, MountType::Volume { name, .. } if name == volume);
@@ -125,7 +125,7 @@ impl Engine {
         let (mut report, mut kept_volume_notes) = (PruneReport::default(), Vec::new());
         if let Some(filters) = selection.containers {
             let engine = self.clone();
-            let result = run_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
+            let result = try_blocking(move || engine.prune_containers(&PruneContainers { filters })).await;
             let pruned_objects = report.record_error("containers", result);
             report.containers = pruned_objects.containers_deleted;
             report.space_reclaimed += pruned_objects.space_reclaimed;
@@ -137,7 +137,7 @@ impl Engine {
         }
         if let Some(filters) = selection.volumes {
             let (engine, request) = (self.clone(), PruneVolumes { filters });
-            let result = run_blocking(move || {
+            let result = try_blocking(move || {
                 let kept_volume_notes = engine.describe_kept_volumes(&request, &spared_volumes)?;
                 Ok((engine.prune_volumes_except(&request, &spared_volumes)?, kept_volume_notes))
             });
@@ -148,7 +148,7 @@ impl Engine {
         }
         if let Some(filters) = selection.images {
             let (engine, spared_images) = (self.clone(), service_images.await);
-            let result = run_blocking(move || {
+            let result = try_blocking(move || {
                 let spared_images = spared_images?;
                 engine.prune_images_except(&PruneImages { filters }, Some(&|image| spared_images.contains(image)))
             });
@@ -158,7 +158,7 @@ impl Engine {
         }
         if selection.build_cache {
             let engine = self.clone();
-            let result = run_blocking(move || engine.prune_builds(&Filters::default()).map(|(_, bytes)| bytes)).await;
+            let result = try_blocking(move || engine.prune_builds(&Filters::default()).map(|(_, bytes)| bytes)).await;
             let reclaimed_bytes = report.record_error("the build cache", result);
             report.space_reclaimed += reclaimed_bytes;
         }

@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::containers::PruneContainers;
 use crate::docker::image::Deleted;
 use crate::docker::usage::DiskUsage;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::images::PruneImages;
-use crate::networks::PruneNetworks;
+use crate::host::containers::PruneContainers;
+use crate::host::images::PruneImages;
+use crate::host::networks::PruneNetworks;
+use crate::host::usage::Totals;
+use crate::host::volumes::PruneVolumes;
 use crate::time::parse_time_arg;
-use crate::usage::Totals;
-use crate::volumes::PruneVolumes;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -40,7 +40,7 @@ pub(crate) enum Request {
 /// The disk usage of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeDiskUsage {
-    /// The totals for each kind of object, in the order of [`crate::usage::Kind::ALL`].
+    /// The totals for each kind of object, in the order of [`crate::host::usage::Kind::ALL`].
     pub totals: [Totals; 4],
     /// The usage of each object. Empty unless details were requested.
     pub details: DiskUsage,

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use skep_cluster::executor::NodeNetwork;
-use skep_cluster::model::Resources;
-use skep_cluster::problems::Kind;
+use skep_cluster_model::Resources;
+use skep_cluster_model::executor::NodeNetwork;
+use skep_cluster_model::problem_kind::Kind;
 use skep_net::Finding;
 use skep_worker::{EngineHooks, ServiceImages};
 
-use crate::advertised::AdvertisedState;
 use crate::agent::diagnose_this_agent;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::firewall::monitor::FirewallMonitor;
-use crate::host_checks::Command;
+use crate::host::advertised::AdvertisedState;
+use crate::host::checks::Command;
+use crate::host::firewall::monitor::FirewallMonitor;
 
 /// The engine of a running agent.
 pub(super) struct AgentEngine {

@@ -3,21 +3,21 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use skep_cluster::api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
-use skep_cluster::transport::address_towards;
+use skep_cluster_api::{Annotations, ClusterSpec, InitRequest, JoinRequest, LeaveRequest, NodeAvailability, NodeRole};
+use skep_cluster_transport::address_towards;
+use skep_common::blocking::try_blocking;
 
 use super::addresses::{self, InterfaceAddress};
 use super::connectivity::ConnectivityReport;
 use super::start::{Agent, AgentProgram};
-use super::{PlacementStrategy, SwarmChange, root, settings};
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::client::Role;
 use crate::convert::enum_names::parse_availability;
 use crate::convert::routes::merge_proxy_spec;
 use crate::docker::{reject_unknown_fields, swarm as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
+use crate::swarm::{PlacementStrategy, SwarmChange, root, settings};
 
 const ALREADY_IN_SWARM: &str = "This node is already part of a swarm. Use \"skep swarm leave\" to leave this swarm and join \
                        another one.";
@@ -98,7 +98,7 @@ impl Engine {
             }
         };
         let own_address = non_empty(&data_path_addr).or(advertise_addr.split(':').next()).unwrap_or_default();
-        let is_public = !self.is_in_swarm() && skep_cluster::model::has_public_address(own_address);
+        let is_public = !self.is_in_swarm() && skep_cluster_model::has_public_address(own_address);
         let encryption = request.encrypt.or(is_public.then_some(true));
         if encryption == Some(true) {
             let remedy = format!(
@@ -155,7 +155,7 @@ impl Engine {
     async fn wait_for_first_heartbeat(&self, node_id: &str) {
         let first_heartbeat = async {
             let swarm = self.swarm().await.ok()?;
-            let request = skep_cluster::api::GetNodeRequest { r#ref: node_id.to_owned() };
+            let request = skep_cluster_api::GetNodeRequest { r#ref: node_id.to_owned() };
             while swarm.client().get_node(request.clone()).await.ok()?.node?.network_report.is_none() {
                 tokio::time::sleep(FIRST_HEARTBEAT_POLL_INTERVAL).await;
             }
@@ -265,7 +265,7 @@ impl Engine {
     /// The containers cannot be read.
     pub async fn service_data_here(&self) -> Result<Vec<String>> {
         let runtime = self.runtime()?;
-        run_blocking(move || skep_worker::replica_data_here(&runtime)).await
+        try_blocking(move || skep_worker::replica_data_here(&runtime)).await
     }
 
     /// Leaves the swarm. The last manager keeps a snapshot of its services and secrets. Returns a warning about what remains, if anything.
@@ -294,14 +294,14 @@ impl Engine {
                 "this node has the only copy of the data of {}. Move it first, with `skep node update --availability drain --move-volumes {}` \
                  or `skep volume move` on a manager. With --force, the files stay here, and those tasks stop and wait for them",
                 data.join(", "),
-                skep_base::host::hostname()
+                skep_common::procfs::hostname()
             )));
         }
         // Start the agent if necessary: leaving must also work while it is not running.
         let agent = Agent::connect_or_spawn(self, agent_program).await?;
         let saved = if keeps_state { self.save_if_last_manager().await } else { None };
         // The client removes the snapshots, because a restore sends the agent the same request, and then still needs to read one.
-        let snapshots = skep_cluster::backup::UpgradeSnapshots::new(&self.roots().root);
+        let snapshots = skep_cluster_store::backup::UpgradeSnapshots::new(&self.roots().root);
         let remove_snapshots = || if saved.is_none() { snapshots.remove_all() } else { Ok(()) };
         if force {
             // None may remain if this process is killed. The second attempt reports an error.
@@ -309,7 +309,7 @@ impl Engine {
         }
         let response = agent.client.leave(LeaveRequest { force }).await?;
         let engine = self.clone();
-        let close_ports_result = run_blocking(move || engine.close_unused_swarm_ports()).await;
+        let close_ports_result = try_blocking(move || engine.close_unused_swarm_ports()).await;
         remove_snapshots().map_err(|error| {
             Error::from(error).because("this node left the swarm, but a snapshot with its secrets remains: delete it")
         })?;
@@ -472,7 +472,10 @@ mod tests {
             let request: docker::InitRequest = serde_json::from_str(json).map_err(|error| error.to_string())?;
             requested_settings_change(&request).map_err(|error| error.to_string())
         };
-        assert_eq!(changed(include_str!("../../tests/fixtures/request-swarm-init.json")), Ok(SwarmChange::default()));
+        assert_eq!(
+            changed(include_str!("../../../tests/fixtures/request-swarm-init.json")),
+            Ok(SwarmChange::default())
+        );
         let limit = SwarmChange { task_history_limit: Some(5), ..SwarmChange::default() };
         assert_eq!(changed(r#"{"Spec": {"Orchestration": {"TaskHistoryRetentionLimit": 5}}}"#), Ok(limit));
     }

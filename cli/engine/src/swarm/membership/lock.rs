@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::{Cluster, GetUnlockKeyRequest, InfoRequest, LocalState, UnlockRequest};
+use skep_cluster_api::{Cluster, GetUnlockKeyRequest, InfoRequest, LocalState, UnlockRequest};
 use tokio::time::Instant;
 
-use super::CredentialRotation;
 use super::start::{Agent, AgentProgram};
 use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::swarm::CredentialRotation;
 
 /// The timeout for this node to re-encrypt its keys after an autolock change.
 const REENCRYPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,7 +81,7 @@ impl Swarm {
 
     /// Waits until this node's keys are encrypted as the swarm specifies, so that the setting is in effect even if the node is stopped
     /// right afterwards.
-    pub(super) async fn wait_for_key_reencryption(&self, desired: &Cluster) -> Result<()> {
+    pub(crate) async fn wait_for_key_reencryption(&self, desired: &Cluster) -> Result<()> {
         let deadline = Instant::now() + REENCRYPT_TIMEOUT;
         while self.client().info(InfoRequest {}).await?.unlock_version < desired.unlock_version {
             if Instant::now() > deadline {

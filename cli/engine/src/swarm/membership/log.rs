@@ -6,7 +6,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::blocking::run_blocking;
+use skep_common::blocking::try_blocking;
+
 use crate::engine::Engine;
 use crate::error::{Error, chain_of};
 
@@ -26,7 +27,7 @@ pub(super) async fn rotate_periodically(log: PathBuf) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let log = log.clone();
         if let Err(error) =
-            run_blocking(move || rotate_log_if_too_large(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await
+            try_blocking(move || rotate_log_if_too_large(&log, BYTES_MAX).map_err(Error::file("rotate", &log))).await
         {
             tracing::warn!(error = chain_of(&error), "cannot rotate the agent's log; earlier lines may be lost");
         }

@@ -5,13 +5,12 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -24,9 +23,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use skep_cluster::executor::Duplex;
-use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::Vitals;
+use skep_cluster_model::executor::Duplex;
+use skep_cluster_model::metrics::AgentMetrics;
 use skep_worker::PullMetrics;
 use skep_worker::proxy::{ProxyMetrics, Supervisor};
 use tokio::net::{TcpListener, UnixListener};
@@ -35,7 +34,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::agent::liveness;
 use crate::error::{Error, Result};
-use crate::host::hostname;
+use crate::host::properties::hostname;
 use crate::{ErrorKind, VERSION};
 
 /// The maximum number of concurrent connections to the metrics server; further ones wait.

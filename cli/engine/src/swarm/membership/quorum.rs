@@ -1,7 +1,7 @@
 //! Checks the managers' quorum and Raft log positions, before a swarm is recovered with a single manager.
 
 use jiff::Timestamp;
-use skep_cluster::api::{LogPosition, ManagerPosition, QuorumRequest};
+use skep_cluster_api::{LogPosition, ManagerPosition, QuorumRequest};
 
 use super::start::{Agent, AgentProgram};
 use crate::ErrorKind;
@@ -68,7 +68,7 @@ impl From<ManagerPosition> for Manager {
 impl Manager {
     /// The reason why this manager rejects the local node's requests although it is running.
     pub fn refusal(&self) -> Option<&str> {
-        self.silence.as_deref()?.strip_prefix(skep_cluster::transport::REFUSED_PREFIX)
+        self.silence.as_deref()?.strip_prefix(skep_cluster_transport::REFUSED_PREFIX)
     }
 }
 

@@ -8,27 +8,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_cluster::env::AgentEnv;
-use skep_cluster::liveness::step;
-use skep_cluster::metrics::AgentMetrics;
 use skep_cluster::node::{self, NodeConfig, Vitals};
-use skep_cluster::timing::Timing;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::liveness::step;
+use skep_cluster_model::metrics::AgentMetrics;
+use skep_cluster_model::timing::Timing;
+use skep_common::blocking::try_blocking;
 use skep_runtime::Runtime;
 pub use skep_worker::Registries;
 use skep_worker::{AgentBinary, NodeExecutor};
 
-use crate::advertised::AdvertisedState;
 use crate::agent::liveness;
-use crate::blocking::run_blocking;
-use crate::containers::leases::run_lease_reconciler;
 use crate::docker::swarm::Advertised;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::firewall::monitor::FirewallMonitor;
-use crate::maintenance::ImageGcPolicy;
-use crate::swarm::engine_hooks::AgentEngine;
-use crate::swarm::log;
-use crate::swarm::metrics::{self, Metrics, MetricsAddress};
+use crate::host::advertised::AdvertisedState;
+use crate::host::containers::leases::run_lease_reconciler;
+use crate::host::firewall::monitor::FirewallMonitor;
+use crate::swarm::maintenance::ImageGcPolicy;
+use crate::swarm::membership::engine_hooks::AgentEngine;
+use crate::swarm::membership::log;
+use crate::swarm::membership::metrics::{self, Metrics, MetricsAddress};
 
 /// How often to check whether a swarm network has become available on this node.
 const NETWORK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,11 +100,12 @@ impl Engine {
             None => AgentMetrics::default(),
         };
         let engine = self.clone();
-        let (runtime, executor) = run_blocking(move || {
+        let (runtime, executor) = try_blocking(move || {
             engine.check_containers_not_too_old()?;
             let runtime = engine.runtime()?;
             restart_containers_after_reboot(&runtime);
-            let executor = NodeExecutor::new(runtime.clone(), options.registries).map_err(Error::Watch)?;
+            let executor = NodeExecutor::new(runtime.clone(), options.registries)
+                .map_err(|error| Error::wrap(crate::ErrorKind::Internal, error).because("cannot watch containers"))?;
             Ok((runtime, executor))
         })
         .await?;
@@ -132,7 +133,8 @@ impl Engine {
         };
         let mut background_tasks = tokio::task::JoinSet::new();
         if let Some(agent_binary) = agent_binary {
-            background_tasks.spawn(agent_binary.confirm_upgrade(config.vitals.clone()));
+            let vitals = config.vitals.clone();
+            background_tasks.spawn(agent_binary.confirm_upgrade(move || vitals.unready_reason()));
         }
         let (health, on_started) = (config.vitals.clone(), options.started);
         background_tasks.spawn(async move {
@@ -143,10 +145,10 @@ impl Engine {
         background_tasks.spawn(liveness().watch("async runtime", pulse()));
         background_tasks
             .spawn(liveness().watch("firewall monitor", firewall_monitor.run(self.clone(), config.vitals.clone())));
-        background_tasks.spawn(crate::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
-        background_tasks.spawn(crate::usage_history::record_periodically(runtime.clone()));
+        background_tasks.spawn(crate::swarm::maintenance::log_archive::sweep_periodically(runtime.log_archive()));
+        background_tasks.spawn(crate::swarm::usage_history::record_periodically(runtime.clone()));
         background_tasks
-            .spawn(crate::usage_history::record_requests_periodically(self.roots().root.clone(), proxy.clone()));
+            .spawn(crate::swarm::usage_history::record_requests_periodically(self.roots().root.clone(), proxy.clone()));
         background_tasks.spawn(start_waiting_containers(runtime.clone()));
         background_tasks.spawn(repair_networks_periodically(self.clone()));
         background_tasks.spawn(
@@ -194,7 +196,7 @@ async fn start_waiting_containers(runtime: Runtime) {
     }
     loop {
         let runtime = runtime.clone();
-        match run_blocking(move || Ok(runtime.start_containers_awaiting_overlay()?)).await {
+        match try_blocking(move || Ok(runtime.start_containers_awaiting_overlay()?)).await {
             Ok(0) => return,
             Ok(_) => {}
             Err(error) => tracing::warn!(%error, "cannot start the containers that wait for swarm networks; retrying"),
@@ -220,7 +222,7 @@ async fn repair_networks_periodically(engine: Engine) {
             }
             Ok(())
         };
-        if let Err(error) = run_blocking(check_networks).await {
+        if let Err(error) = try_blocking(check_networks).await {
             tracing::debug!(%error, "cannot check the networks of containers");
         }
     }

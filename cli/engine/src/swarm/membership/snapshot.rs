@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
-use skep_cluster::api::{
+use skep_cluster_api::{
     InitRequest, LeaveRequest, ListNodesRequest, NodeAvailability, RestoreFrom, SaveSnapshotRequest, UnlockRequest,
 };
-pub use skep_cluster::backup::Description;
-use skep_cluster::client::Client;
-use skep_cluster::{backup, node};
+use skep_cluster_store::backup;
+pub use skep_cluster_store::backup::Description;
+use skep_cluster_transport::client::{Client, socket_path};
 use skep_common::files::{self, Durability, FileLock};
 use skep_common::input;
 
@@ -18,11 +18,11 @@ use super::addresses;
 use super::join::{Founded, non_empty, resolve_node_addresses};
 use super::start::{Agent, AgentProgram};
 use crate::ErrorKind;
-use crate::blobs::{BlobKind, ListBlobs};
 use crate::client::Swarm;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::services::ListServices;
+use crate::swarm::blobs::{BlobKind, ListBlobs};
+use crate::swarm::services::ListServices;
 
 /// How long an agent may take to exit.
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -262,7 +262,7 @@ impl Engine {
 
     /// Whether an agent is running outside a swarm, ready to create or join one.
     async fn has_idle_agent(&self) -> bool {
-        let Ok(client) = Client::connect(&node::socket_path(&self.roots().run_root)).await else { return false };
+        let Ok(client) = Client::connect(&socket_path(&self.roots().run_root)).await else { return false };
         // The request unlocks nothing; it only probes the agent's state.
         let response = client.unlock(UnlockRequest::default()).await;
         response.is_err_and(|error| error.kind() == ErrorKind::NotInSwarm)

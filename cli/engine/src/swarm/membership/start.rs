@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use skep_cluster::client::Client;
-use skep_cluster::node;
+use skep_cluster_transport::client::{Client, socket_path};
 use tokio::process::Child;
 
 use crate::ErrorKind;
@@ -44,7 +43,7 @@ pub(super) struct Agent {
 impl Agent {
     /// Connects to the running agent, or starts a new one.
     pub(super) async fn connect_or_spawn(engine: &Engine, program: &AgentProgram) -> Result<Self> {
-        let socket = node::socket_path(&engine.roots().run_root);
+        let socket = socket_path(&engine.roots().run_root);
         if let Ok(client) = Client::connect(&socket).await {
             return Ok(Self { client, started: None });
         }

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use skep_cluster::api::ListNodesRequest;
-use skep_cluster::model::Node;
-use skep_cluster::version;
+use skep_cluster_api::ListNodesRequest;
+use skep_cluster_model::{Node, version};
 use skep_common::release;
 
 use crate::Engine;
@@ -14,7 +13,7 @@ use crate::error::{Error, Result};
 
 /// How long the installer waits for the list of nodes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
-pub(super) const RESTART_CONTAINERS: &str =
+pub(crate) const RESTART_CONTAINERS: &str =
     "restart them with `skep restart`, or replace a service's tasks with `skep service update --force`";
 
 impl Engine {
@@ -31,7 +30,7 @@ impl Engine {
         self.check_containers_not_too_old()
     }
 
-    pub(super) fn check_containers_not_too_old(&self) -> Result<()> {
+    pub(crate) fn check_containers_not_too_old(&self) -> Result<()> {
         let names = self.roots().too_old_containers();
         if names.is_empty() {
             return Ok(());
@@ -45,7 +44,7 @@ impl Engine {
 }
 
 impl Swarm {
-    pub(super) async fn check_nodes_not_too_old(&self) -> Result<()> {
+    pub(crate) async fn check_nodes_not_too_old(&self) -> Result<()> {
         check_nodes(&self.list_node_objects().await?)
     }
 

@@ -1,6 +1,6 @@
 //! Takes over the certificates in Traefik's `acme.json`: `route import-certs`.
 
-use skep_cluster::api::{CertificateImport, ImportCertificateRequest};
+use skep_cluster_api::{CertificateImport, ImportCertificateRequest};
 use skep_traefik::acme_json;
 
 use crate::client::Swarm;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     DeactivateAcmeAccountRequest, ListRouteKeysRequest, RotateRouteCaRequest, RouteKey, RouteKeyRequest,
     WaitForProxiesRequest,
 };

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::{GetStatusRequest, RouteStatus};
-use skep_cluster::problems::Kind;
+use skep_cluster_api::{GetStatusRequest, RouteStatus};
+use skep_cluster_model::problem_kind::Kind;
 
 pub use self::import_certificates::{ACME_JSON_BYTES_MAX, CertificateOutcome};
 pub use self::keys::{KeyOutcome, RenewKeys};

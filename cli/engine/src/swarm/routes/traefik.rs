@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use skep_cluster::api::{self, GetRouteContextRequest, ListServicesRequest, SetTraefikConfigRequest};
+use skep_cluster_api::{self as api, GetRouteContextRequest, ListServicesRequest, SetTraefikConfigRequest};
 pub use skep_routes::Severity;
 use skep_routes::{Context, Resolved, TraefikConfig};
 use skep_traefik::Mount;
 pub use skep_traefik::{Configuration, Entry, FILE_BYTES_MAX, Report, Service, Sources};
 
-use crate::blobs::BlobKind;
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_spec;
 use crate::convert::traefik::{is_traefik_label, mounted_blobs, template_mount, to_checked_service};
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
+use crate::swarm::blobs::BlobKind;
 
 /// The state that a swarm's routes depend on, besides its services. The default value represents a new swarm.
 #[derive(Clone, Default)]

@@ -1,10 +1,9 @@
 //! Validates a service specification before any registry or manager is contacted, and produces warnings about it.
 
 use prost::Message;
-use skep_cluster::api::{
-    EndpointMode, Mount, Node, PublishMode, ServiceSpec, UpdateConfig, UpdateOrder, service_spec::Mode,
-};
-use skep_cluster::model::{SPEC_BYTES_MAX, check_blob_references, constraints};
+use skep_cluster_api::service_spec::Mode;
+use skep_cluster_api::{EndpointMode, Mount, Node, PublishMode, ServiceSpec, UpdateConfig, UpdateOrder};
+use skep_cluster_model::{SPEC_BYTES_MAX, check_blob_references, constraints};
 use skep_common::{mount_point, names};
 
 use crate::error::{Error, Result};
@@ -104,7 +103,7 @@ pub(super) fn cpu_limit_warning(spec: &ServiceSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::{Annotations, EndpointSpec, NodeDescription, PortConfig};
+    use skep_cluster_api::{Annotations, EndpointSpec, NodeDescription, PortConfig};
 
     use super::*;
 

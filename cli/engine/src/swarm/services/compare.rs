@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::trial::Change;
-use skep_cluster::api::{
-    self, CreateServiceRequest, ListNodesRequest, ListTasksRequest, TaskState, UpdateServiceRequest,
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
+    self as api, CreateServiceRequest, ListNodesRequest, ListTasksRequest, TaskState, UpdateServiceRequest,
 };
-use skep_cluster::model::{self, is_dirty};
+use skep_cluster_model::{self as model, is_dirty};
 use skep_image::{PullError, PullOptions};
 
 use super::edit::Edit;
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn service_image_counts_as_unresolved_only_if_lookup_failed_and_it_has_no_digest() {
-        let silent = || Some(crate::services::image::LookupWarning::default());
+        let silent = || Some(crate::swarm::services::image::LookupWarning::default());
         for (name, warning, is_certain) in
             [("a@sha256:1", None, true), ("a@sha256:1", silent(), true), ("a", silent(), false)]
         {

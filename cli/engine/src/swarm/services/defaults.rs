@@ -1,10 +1,10 @@
 //! Docker's defaults for unset fields of a service specification, and removal of settings that have no effect.
 
-use crate::convert::request_form::default_restart_policy;
-use skep_cluster::api::UpdateConfig;
-use skep_cluster::model::constraints::check_spread;
-use skep_cluster::model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
+use skep_cluster_api::UpdateConfig;
+use skep_cluster_model::constraints::check_spread;
+use skep_cluster_model::{GRACE_DEFAULT_NS, MONITOR_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
+use crate::convert::request_form::default_restart_policy;
 use crate::convert::service_from_docker::PARALLELISM_DEFAULT;
 use crate::convert::service_to_docker;
 use crate::docker::service::{ServiceSpec, Spread};

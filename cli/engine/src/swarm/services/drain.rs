@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     DrainMode, GetNodeRequest, ListServicesRequest, ListTasksRequest, ListVolumesRequest, VolumeOperation,
     VolumeOperationKind, VolumeStatus,
 };
-use skep_cluster::model::{
-    Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState, is_directory,
-};
+use skep_cluster_model::{Mode, Node, NodeAvailability, Service, SlotState, Task, TaskReason, TaskState, is_directory};
 
 use crate::ErrorKind;
 use crate::client::Swarm;
@@ -125,7 +123,7 @@ impl Swarm {
         Ok(watch.assess(&snapshot))
     }
 
-    async fn read_drain_snapshot(&self, node_id: &str) -> Result<Snapshot, skep_cluster::Error> {
+    async fn read_drain_snapshot(&self, node_id: &str) -> Result<Snapshot, skep_cluster_model::error::Error> {
         let client = self.client();
         let snapshot = Snapshot {
             node: client.get_node(GetNodeRequest { r#ref: node_id.to_owned() }).await?.node.unwrap_or_default().into(),

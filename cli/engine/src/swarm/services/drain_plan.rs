@@ -1,7 +1,7 @@
 //! Says what a drain would do with each task of a node.
 
-use skep_cluster::api::{ListNodesRequest, ListServicesRequest, ListTasksRequest};
-use skep_cluster::model::{Mode, Node, Service, Task};
+use skep_cluster_api::{ListNodesRequest, ListServicesRequest, ListTasksRequest};
+use skep_cluster_model::{Mode, Node, Service, Task};
 
 use crate::client::Swarm;
 use crate::error::Result;

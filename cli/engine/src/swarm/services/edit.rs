@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use serde::{Deserialize, Serialize};
-use skep_base::mount::relabel;
-use skep_cluster::api::{
+use skep_cluster_api::{
     BlobReference, ContainerSpec, GetNetworkRequest, PortConfig, Service, ServiceSpec, TaskSpec, service_spec,
 };
-use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster_model::PREDEFINED_NETWORKS;
 use skep_common::mount_point::same_place;
 use skep_common::names::capabilities;
+use skep_worker::mount::relabel;
 
 use super::check;
 use crate::client::Swarm;
@@ -560,7 +560,7 @@ fn describe_port(port: &PortConfig) -> String {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::api::{EndpointSpec, GlobalService, Mount, NetworkAttachmentSpec, ReplicatedService};
+    use skep_cluster_api::{EndpointSpec, GlobalService, Mount, NetworkAttachmentSpec, ReplicatedService};
 
     use super::*;
 
@@ -582,7 +582,7 @@ mod tests {
 
     fn mount(target: &str) -> Mount {
         let mut mount = Mount { target: target.to_owned(), ..Mount::default() };
-        mount.set_type(skep_cluster::api::MountType::Tmpfs);
+        mount.set_type(skep_cluster_api::MountType::Tmpfs);
         mount
     }
 

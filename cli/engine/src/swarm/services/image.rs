@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use skep_cluster::api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
+use skep_cluster_api::{ContainerSpec, ImagePlaces, Platform, TaskSpec};
+use skep_common::blocking::try_blocking;
 use skep_image::{
     ImageId, PullError, PullOptions, Reference, RegistryError, image_platforms, pin_image_to_digest, pin_tag_to_digest,
 };
 
-use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result, chain_of};
 
@@ -184,7 +184,7 @@ impl Swarm {
             runtime.images().resolve(&name.familiar_reference())?;
             Ok(if runtime.images().is_from_registry(&name)? { Origin::Registry } else { Origin::Node })
         };
-        run_blocking(find).await.ok()
+        try_blocking(find).await.ok()
     }
 
     /// Whether a service may have got this pinned image from a registry, so that a node's image of the same name may be older.
@@ -215,7 +215,7 @@ impl Swarm {
     /// [`crate::ErrorKind::NotFound`] if this node lacks the image. Also fails if the leader cannot be reached.
     pub async fn share_image(&self, id: ImageId, tags: Vec<Reference>) -> Result<Vec<Reference>> {
         let engine = self.engine().clone();
-        let pinned_references: Vec<Reference> = run_blocking(move || {
+        let pinned_references: Vec<Reference> = try_blocking(move || {
             let runtime = engine.runtime()?;
             tags.iter().map(|tag| Ok(pin_image_to_digest(runtime.images(), &id, tag)?)).collect()
         })
@@ -229,7 +229,7 @@ impl Swarm {
     /// Advertises a local image to the other nodes. `None` if it is not local.
     async fn offer_local_image(&self, reference: &Reference) -> Option<PeerImage> {
         let (engine, name) = (self.engine().clone(), reference.clone());
-        let image_lookup = run_blocking(move || {
+        let image_lookup = try_blocking(move || {
             let runtime = engine.runtime()?;
             let images = runtime.images();
             let pinned_reference = match name.digest() {

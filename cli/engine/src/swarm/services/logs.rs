@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
-use skep_cluster::api::{LogMessage, LogSearch, ServiceLogsRequest, ServiceLogsResponse};
-use skep_cluster::client::{Answers, Client};
+use skep_cluster_api::{LogMessage, LogSearch, ServiceLogsRequest, ServiceLogsResponse};
+use skep_cluster_transport::client::{Answers, Client};
 use skep_runtime::{LogPattern, LogStream};
 
 use crate::client::{Swarm, replace_not_found_message};

@@ -21,19 +21,17 @@ pub(crate) mod stack_keys;
 pub mod tasks;
 pub mod tunnels;
 
-use crate::convert::RUNTIME;
-use crate::convert::service_from_docker;
-use crate::convert::service_to_docker;
 use std::collections::BTreeMap;
 
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{
+use skep_cluster_api::{
     Balance, CreateServiceRequest, CreateServiceResponse, GetServiceRequest, GetServiceResponse, ListNodesRequest,
     ListServicesRequest, ListTasksRequest, RebalanceServiceRequest, RemoveServiceRequest, Service, ServiceSpec,
     UpdateServiceRequest, UpdateServiceResponse, service_spec,
 };
-use skep_cluster::model::{self, UpdateState};
+use skep_cluster_model::{self as model, UpdateState};
+pub use skep_cluster_model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 use skep_common::names::natural_order;
 use skep_image::{PullError, PullOptions};
 use skep_runtime::generate_name;
@@ -41,6 +39,7 @@ use skep_runtime::generate_name;
 use crate::ErrorKind;
 use crate::client::{Swarm, replace_not_found_message};
 pub(crate) use crate::convert::service_from_docker::{merge_log_driver, to_proto_log_driver};
+use crate::convert::{RUNTIME, service_from_docker, service_to_docker};
 use crate::docker::service as docker;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
@@ -48,7 +47,6 @@ pub(crate) use defaults::drop_ignored_settings;
 pub use defaults::insert_defaults;
 use edit::Edit;
 use image::Pinning;
-pub use skep_cluster::model::{GRACE_DEFAULT_NS, RESTART_DELAY_DEFAULT_NS};
 
 /// How many generated service names are tried when the names turn out to be in use.
 const NAME_ATTEMPTS_MAX: usize = 10;
@@ -241,10 +239,10 @@ impl Swarm {
     /// Says what this node's firewall does with the ports that a service gains.
     async fn firewall_warnings(&self, previous_spec: &ServiceSpec, spec: &ServiceSpec) -> Result<Vec<String>> {
         let ports_of = |spec: &ServiceSpec| {
-            let to_host_port = |port: &skep_cluster::api::PortConfig| {
+            let to_host_port = |port: &skep_cluster_api::PortConfig| {
                 let protocol = port.protocol().as_str_name().rsplit('_').next()?.parse().ok()?;
                 Some((
-                    port.host_ip.parse().unwrap_or(crate::firewall::ANY_ADDRESS),
+                    port.host_ip.parse().unwrap_or(crate::host::firewall::ANY_ADDRESS),
                     port.published_port.try_into().ok()?,
                     protocol,
                 ))
@@ -254,7 +252,7 @@ impl Swarm {
             )
         };
         let (engine, new_ports) = (self.engine().clone(), &ports_of(spec) - &ports_of(previous_spec));
-        crate::blocking::run_blocking(move || engine.prepare_firewall(new_ports)).await
+        skep_common::blocking::try_blocking(move || engine.prepare_firewall(new_ports)).await
     }
 
     /// The warning for a service that switches to least-connections, which not every node supports.
@@ -379,7 +377,7 @@ impl Swarm {
             && !service_edit.sets_replica_count()
         {
             // A service that stops autoscaling keeps its current number of tasks.
-            mode.replicas = skep_cluster::model::Service::from(service.clone()).effective_replicas(mode.replicas);
+            mode.replicas = skep_cluster_model::Service::from(service.clone()).effective_replicas(mode.replicas);
         }
         let update_order_warning =
             check::start_first_warning(spec).filter(|_| check::start_first_warning(&current_spec).is_none());

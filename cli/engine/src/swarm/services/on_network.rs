@@ -10,9 +10,9 @@ use crate::docker::service::{PortConfig, Service};
 use crate::docker::task::Task;
 use crate::engine::Engine;
 use crate::error::Result;
-use crate::nodes::ListNodes;
-use crate::services::ListServices;
-use crate::services::tasks::{ListTasks, ListedTask};
+use crate::swarm::nodes::ListNodes;
+use crate::swarm::services::ListServices;
+use crate::swarm::services::tasks::{ListTasks, ListedTask};
 
 impl Engine {
     /// Adds a swarm network's services to its inspect response. Workers know of no services.

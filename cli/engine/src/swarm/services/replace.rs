@@ -4,7 +4,7 @@
 //! back unchanged keeps its stored form, because `inspect` fills in defaults and storing them would replace the tasks
 //! needlessly.
 
-use skep_cluster::api::{Service, ServiceSpec, TaskSpec, UpdateServiceRequest};
+use skep_cluster_api::{Service, ServiceSpec, TaskSpec, UpdateServiceRequest};
 use skep_image::PullOptions;
 
 use super::image::Pinning;
@@ -239,7 +239,7 @@ fn keep_unchanged_parts(spec: &mut ServiceSpec, stored_spec: &ServiceSpec, curre
 #[allow(clippy::unwrap_used)]
 mod tests {
     use serde_json::{Value, json};
-    use skep_cluster::model::RESTART_DELAY_MAX_DEFAULT_NS;
+    use skep_cluster_model::RESTART_DELAY_MAX_DEFAULT_NS;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Adds routes to a service and removes them.
 
-use skep_cluster::api::ServiceSpec;
+use skep_cluster_api::ServiceSpec;
 use skep_routes::{RouteSpec, Severity, Tls};
 
 use super::edit::{Change, upsert_in_place};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_cluster::api::{self, ListServicesRequest};
-use skep_cluster::model::Service;
+use skep_cluster_api::{self as api, ListServicesRequest};
+use skep_cluster_model::Service;
 
 use crate::client::Swarm;
 use crate::convert::service_from_docker::to_proto_spec;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{Balance, ServiceSpec};
-use skep_cluster::model::RESTART_DELAY_MAX_DEFAULT_NS;
+use skep_cluster_api::{Balance, ServiceSpec};
+use skep_cluster_model::RESTART_DELAY_MAX_DEFAULT_NS;
 
 use crate::docker::service as docker;
 

@@ -3,20 +3,19 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use skep_cluster::api::{
-    self, GetNodeRequest, GetTaskRequest, ListNetworksRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
-    TaskState,
+use skep_cluster_api::{
+    self as api, GetNodeRequest, GetTaskRequest, ListNetworksRequest, ListNodesRequest, ListServicesRequest,
+    ListTasksRequest, TaskState,
 };
-use skep_cluster::model::{self, is_dirty};
+use skep_cluster_model::{self as model, is_dirty};
 
 use super::ListServices;
 use crate::client::{Swarm, replace_not_found_message};
-use crate::convert::RUNTIME;
-use crate::convert::service_to_docker;
+use crate::convert::{RUNTIME, service_to_docker};
 use crate::docker::task::Task;
 use crate::error::Result;
 use crate::filters::Filters;
-use crate::nodes::ListNodes;
+use crate::swarm::nodes::ListNodes;
 
 /// Selects the tasks to list; an empty request selects all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

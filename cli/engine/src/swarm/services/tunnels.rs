@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use skep_cluster::model::{TunnelEnd, TunnelProgram};
-use skep_cluster::tunnel::{Signals, Tunnel};
+use skep_cluster_model::tunnel::{Signals, Tunnel};
+use skep_cluster_model::{TunnelEnd, TunnelProgram};
+use skep_common::blocking::try_blocking;
 use skep_runtime::{ExecOptions, FarEnd, Session};
 
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 
@@ -33,7 +33,7 @@ impl Swarm {
     /// Runs a process in a task's container. The process gets a hangup if the session ends without detaching.
     ///
     /// # Errors
-    /// [`Error::InTask`] with Docker's message and exit code; [`ErrorKind::NotFound`], [`ErrorKind::Conflict`] if no
+    /// The command cannot be run, with Docker's message and exit code; [`ErrorKind::NotFound`], [`ErrorKind::Conflict`] if no
     /// such task is running, [`ErrorKind::Unavailable`] if its node is unreachable.
     pub async fn exec_in_task(&self, task: &str, options: ExecOptions) -> Result<TaskSession> {
         let process_spec = to_tunnel_program(options, false);
@@ -78,7 +78,7 @@ impl Swarm {
     /// Connects to a TCP port within the container of a task.
     ///
     /// # Errors
-    /// As [`Swarm::exec_in_task`]; [`Error::InTask`] if no process listens on the port.
+    /// As [`Swarm::exec_in_task`]; [`ErrorKind::Conflict`] if no process listens on the port.
     pub async fn connect_to_task(&self, task: &str, port: u16) -> Result<Tunnel> {
         Ok(self.client().open_tunnel(task, TunnelEnd::Port(port)).await?)
     }
@@ -122,7 +122,7 @@ async fn copy_over_tunnel<T: Send + 'static>(
     transfer_archive: impl FnOnce(UnixStream) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T> {
     let (blocking_socket, async_socket) = blocking_and_async_socket_pair()?;
-    let mut archive_task = pin!(run_blocking(move || {
+    let mut archive_task = pin!(try_blocking(move || {
         let archive_result = transfer_archive(blocking_socket);
         archive_result.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }));

@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use skep_compose::Project;
 
-use crate::compose::shared::invalid_project_error;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
+use crate::host::compose::shared::invalid_project_error;
 
 /// Rejects an address that is used by two services or lies outside its network.
 ///
@@ -62,7 +62,7 @@ fn subnet_contains(subnet: Option<&str>, address: &str) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     #[test]
     fn static_service_address_must_be_unique_and_within_subnet() {

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_cluster::model::Schedule;
+use skep_cluster_model::Schedule;
 use skep_compose::Project;
 use skep_compose::extensions::{Backup, KEY};
 
 use super::spec::{References, is_job};
-use crate::compose::shared::invalid_project_error;
 use crate::docker::service::{BackupRetention, ServiceSpec, VolumeBackup};
 use crate::error::Result;
+use crate::host::compose::shared::invalid_project_error;
 
 /// The services that mount a volume, each with whether it writes to it. Jobs cannot have backups, and are left out.
 type Users<'a> = BTreeMap<&'a str, bool>;
@@ -134,7 +134,7 @@ fn to_policy(volume: &str, backup: &Backup) -> VolumeBackup {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     const SERVICES: &str = "services:
   a: {image: i, volumes: ['data:/d:ro']}

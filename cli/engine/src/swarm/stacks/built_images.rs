@@ -9,8 +9,8 @@ use super::desired::DesiredStack;
 use super::state::State;
 use super::{BuiltImage, spec, unsupported_keys};
 use crate::docker::service::ServiceSpec;
-use crate::services::compare::PinnedImage;
-use crate::services::image::LookupWarning;
+use crate::swarm::services::compare::PinnedImage;
+use crate::swarm::services::image::LookupWarning;
 
 /// The label of a service whose image was built by `--build` and has no name in the Compose file.
 const BUILT: &str = "skep.stack.built";

@@ -4,8 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use prost::Message as _;
-use skep_cluster::api::trial::Change;
-use skep_cluster::api::{Release, ReleaseAction, ReleaseOptions, StartReleaseRequest, Trial};
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{Release, ReleaseAction, ReleaseOptions, StartReleaseRequest, Trial};
 use skep_image::PullOptions;
 use tokio::time::Instant;
 

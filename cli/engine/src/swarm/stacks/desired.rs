@@ -1,17 +1,19 @@
 //! The desired state of a stack: the networks, secrets, configs and services of a Compose project, in creation order.
 
-use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster_model::PREDEFINED_NETWORKS;
 use skep_compose::{Project, Warning};
 
 use super::{NAMESPACE, addresses, backups, extensions, routes, spec};
-use crate::blobs::BlobKind;
-use crate::compose::drift::{self, BRIDGE_OPTION_PREFIX};
-use crate::compose::shared::{invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels};
 use crate::docker::blob::BlobSpec;
 use crate::docker::mount::Driver;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
+use crate::host::compose::drift::{self, BRIDGE_OPTION_PREFIX};
+use crate::host::compose::shared::{
+    invalid_project_error, read_secret_or_config_contents, to_network_request, with_labels,
+};
+use crate::swarm::blobs::BlobKind;
 
 /// The desired objects of a stack.
 #[derive(Debug, Clone, Default)]
@@ -143,7 +145,7 @@ fn add_secrets_and_configs(
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::{RecordedCall, dropped, project};
+    use crate::host::compose::fixture::{RecordedCall, dropped, project};
 
     #[test]
     fn stack_bridge_network_becomes_overlay_with_warning() {

@@ -7,9 +7,9 @@ use skep_compose::model::{DeviceRequest, Service};
 use skep_compose::{Project, Warning};
 use skep_runtime::cdi::GPU_CAPABILITIES;
 
-use crate::compose::shared::{self, invalid_project_error};
 use crate::docker::create::DeviceMapping;
 use crate::error::Result;
+use crate::host::compose::shared::{self, invalid_project_error};
 
 /// The cap on a requested GPU count. No node has this many GPUs.
 const GPU_COUNT_MAX: i64 = 1024;
@@ -118,7 +118,7 @@ fn to_cdi_device_names(request: &DeviceRequest) -> Result<Vec<String>, String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture;
+    use crate::host::compose::fixture;
 
     fn project(keys: &str) -> Project {
         fixture::project(&format!("services:\n  web:\n    image: a\n    {keys}\n"))

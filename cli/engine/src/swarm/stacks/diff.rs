@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
-use skep_cluster::api::{self, Release};
-use skep_cluster::model::is_dirty;
+use skep_cluster_api::{self as api, Release};
+use skep_cluster_model::is_dirty;
 
 use super::desired::DesiredStack;
 use super::plan::{
@@ -12,13 +12,13 @@ use super::plan::{
     new_step,
 };
 use super::state::State;
-use crate::blobs::BlobKind;
 use crate::client::Swarm;
 use crate::convert::service_from_docker::to_proto_spec;
 use crate::docker::blob::BlobSpec;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::Result;
-use crate::services::compare::Comparison;
+use crate::swarm::blobs::BlobKind;
+use crate::swarm::services::compare::Comparison;
 
 impl Swarm {
     /// The differences between two releases of a stack. `to_release` defaults to the latest. The result is for display, not for a deploy.

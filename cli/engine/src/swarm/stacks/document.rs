@@ -11,12 +11,12 @@ use super::desired::DesiredStack;
 use super::file::{FormatHeader, filter_by_blob_kind, tag_by_kind};
 use super::state::State;
 use crate::ErrorKind;
-use crate::blobs::BlobKind;
 use crate::docker::blob::BlobSpec;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::{ContainerSpec, ServiceSpec};
 use crate::error::{Error, Result};
-use crate::services::drop_ignored_settings;
+use crate::swarm::blobs::BlobKind;
+use crate::swarm::services::drop_ignored_settings;
 
 /// The format version of a release's stack description. Descriptions outlive upgrades, so every later version of skep must read this
 /// format.

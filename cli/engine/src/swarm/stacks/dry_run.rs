@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
-use skep_cluster::api::trial::Change;
-use skep_cluster::api::{
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
     BlobReference, ReleaseOptions, RemoveServiceRequest, Service, StartReleaseRequest, Trial, TryChangesRequest,
     UpdateBlobRequest,
 };
@@ -13,13 +13,13 @@ use skep_cluster::api::{
 use super::plan::{DATA_FIELD, Kind, Plan, Step, StepRequest, config_content_as_json};
 use super::routes::route_secrets;
 use super::state::belongs_to_stack;
-use crate::blobs::{BlobKind, NewVersion};
 use crate::client::Swarm;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result};
-use crate::services::{ListServices, compare};
-use crate::{blobs, networks};
+use crate::host::networks;
+use crate::swarm::blobs::{self, BlobKind, NewVersion};
+use crate::swarm::services::{ListServices, compare};
 
 /// Managers accept 8 MiB per request.
 pub(super) const REQUEST_BYTES_MAX: usize = 7 << 20;

@@ -1,16 +1,16 @@
 //! Applies the `x-skep` keys of a Compose service to its swarm specification. No I/O.
 
-use skep_cluster::model::{self, check_blob_references};
+use skep_cluster_model::{self as model, check_blob_references};
 use skep_common::suggest::closest_match;
 use skep_compose::Project;
 use skep_compose::extensions::{FileExtensions, KEY, ServiceExtensions};
 use skep_compose::model::Service;
 
-use crate::compose::shared::invalid_project_error;
 use crate::convert::service_from_docker::to_proto_spec;
 use crate::docker::service::{Affinity, Autoscale, Dependency, Preference, Schedule, ServiceSpec};
 use crate::error::Result;
-use crate::services::stack_keys;
+use crate::host::compose::shared::invalid_project_error;
+use crate::swarm::services::stack_keys;
 
 /// Applies the service's `x-skep` settings to `spec`, and lists their keys in the label of [`stack_keys`].
 ///
@@ -180,11 +180,11 @@ fn stack_service_name(project: &Project, key: &str) -> Result<String, String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
     use crate::docker::service as docker;
-    use crate::services::compare::Comparison;
-    use crate::stacks::desired::build_desired_stack;
-    use crate::stacks::state::State;
+    use crate::host::compose::fixture::project;
+    use crate::swarm::services::compare::Comparison;
+    use crate::swarm::stacks::desired::build_desired_stack;
+    use crate::swarm::stacks::state::State;
 
     const FILE: &str = "services:
   db:

@@ -8,11 +8,11 @@ use skep_image::Digest;
 use super::Prepared;
 use super::desired::DesiredStack;
 use super::plan::Plan;
-use crate::blobs::BlobKind;
 use crate::docker::blob::BlobSpec;
 use crate::docker::network::CreateRequest;
 use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result};
+use crate::swarm::blobs::BlobKind;
 
 /// The format version. Increment it for any change that older or newer releases would read differently.
 const FORMAT: u32 = 1;
@@ -128,10 +128,10 @@ impl Prepared {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
-    use crate::stacks::desired::build_desired_stack;
-    use crate::stacks::plan::build_stack_plan;
-    use crate::stacks::state::State;
+    use crate::host::compose::fixture::project;
+    use crate::swarm::stacks::desired::build_desired_stack;
+    use crate::swarm::stacks::plan::build_stack_plan;
+    use crate::swarm::stacks::state::State;
 
     const FILE: &str = "services:\n  web:\n    image: nginx\n    ports: [\"80:80\"]\n    configs: [page]\n    secrets: [word]\n    \
                         environment: {A: \"\"}\n    deploy: {update_config: {max_failure_ratio: 0.1, delay: 3s}}\n\

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_cluster::api::Service;
+use skep_cluster_api::Service;
 
 use super::plan::{Plan, StepRequest};
 use crate::client::Swarm;

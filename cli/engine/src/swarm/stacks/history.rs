@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     GetReleaseRequest, ListReleasesRequest, ListServicesRequest, Release, ReleaseAction, ReleaseStage, ReleaseState,
     Service,
 };

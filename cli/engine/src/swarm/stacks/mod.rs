@@ -49,21 +49,12 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use skep_cluster::api::{
+pub use skep_cluster_api::{
     Release, ReleaseAction, ReleaseFailure, ReleaseFailureKind, ReleaseOptions, ReleaseService, ReleaseStage,
     ReleaseState,
 };
+use skep_common::blocking::try_blocking;
 use skep_image::PullOptions;
-
-use crate::blocking::run_blocking;
-use crate::client::Swarm;
-use crate::compose::shared::invalid_project_error;
-use crate::docker::service::Platform;
-use crate::error::{Error, Result};
-use crate::filters::Filters;
-use crate::images::{PlatformChoice, PullPolicy};
-use crate::services::ListServices;
-use crate::services::compare::PinnedImage;
 
 pub use self::deploy::{Deployed, StartedRelease, StepNotice};
 pub use self::history::{describe_release_failures, release_state_name};
@@ -73,6 +64,14 @@ pub use self::rollback::RollBackStack;
 pub use self::route_check::services_to_check;
 pub use self::routes::validate_routes;
 pub use self::volumes::{StackVolume, StackVolumes};
+use crate::client::Swarm;
+use crate::docker::service::Platform;
+use crate::error::{Error, Result};
+use crate::filters::Filters;
+use crate::host::compose::shared::invalid_project_error;
+use crate::host::images::{PlatformChoice, PullPolicy};
+use crate::swarm::services::ListServices;
+use crate::swarm::services::compare::PinnedImage;
 
 /// The label that holds the stack name, set on all of a stack's objects.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
@@ -242,7 +241,7 @@ impl Swarm {
         let build_only_services: Vec<(String, String)> =
             build_only_services.map(|(key, service)| (key.clone(), spec::image_name(project, key, service))).collect();
         let engine = self.engine().clone();
-        let missing_image = run_blocking(move || {
+        let missing_image = try_blocking(move || {
             for (key, image) in build_only_services {
                 if !engine.has_image(&image, &PlatformChoice::default(), PullPolicy::Missing)? {
                     return Ok(Some((key, image)));

@@ -1,7 +1,7 @@
 //! The network aliases of a stack's services: their own names from the Compose file, and the names that `links` give
 //! them. No I/O.
 
-use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster_model::PREDEFINED_NETWORKS;
 use skep_compose::model::Service;
 use skep_compose::{Project, Warning};
 
@@ -77,7 +77,7 @@ fn is_alias_taken(project: &Project, key: &str, network: &str, name: &str) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     const FILE: &str = "services:\n  web:\n    image: a\n    container_name: site\n    links: [\"db:mysql\", api]\n  \
                         api:\n    image: a\n    networks: {default: {aliases: [rest]}}\n  db: {image: b}\n";

@@ -12,13 +12,13 @@ use super::document::Document;
 use super::rollback::Rollback;
 use super::state::{State, belongs_to_stack};
 use super::{Prepared, backups, order, privileges};
-use crate::blobs::{BlobKind, NewVersion};
-use crate::compose::drift;
 use crate::docker::blob::{Blob, BlobSpec};
 use crate::docker::network::CreateRequest;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::Result;
-use crate::services::compare::Comparison;
+use crate::host::compose::drift;
+use crate::swarm::blobs::{BlobKind, NewVersion};
+use crate::swarm::services::compare::Comparison;
 
 /// The path of a service's image field.
 const IMAGE_FIELD: &str = "TaskTemplate.ContainerSpec.Image";
@@ -565,9 +565,9 @@ fn compute_plan_hash(stack: &str, desired_stack: &DesiredStack, pruned_services:
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
     use crate::docker::network::Network;
-    use crate::stacks::desired::build_desired_stack;
+    use crate::host::compose::fixture::project;
+    use crate::swarm::stacks::desired::build_desired_stack;
 
     fn planned(text: &str, state: &State, prune: bool) -> Plan {
         build_stack_plan("app", build_desired_stack(&project(text)).unwrap(), state, prune).unwrap()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use skep_cluster::api::trial::Change;
-use skep_cluster::api::{
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
     CreateServiceRequest, ReleaseOptions, RemoveServiceRequest, ServiceSpec, StartReleaseRequest, Trial,
     UpdateServiceRequest,
 };
@@ -16,9 +16,10 @@ use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_service;
 use crate::docker::service::Service;
 use crate::error::{Error, Result};
-use crate::services::ValidatedSpec;
-use crate::services::image::Pinning;
-use crate::{blobs, networks};
+use crate::host::networks;
+use crate::swarm::blobs;
+use crate::swarm::services::ValidatedSpec;
+use crate::swarm::services::image::Pinning;
 
 impl Swarm {
     /// Converts `deploy_plan` to the request that starts a stack release, and returns it with any warnings about the services. The caller fills in
@@ -175,9 +176,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::blobs::BlobKind;
     use crate::docker::blob::{Blob, BlobSpec, Data};
     use crate::docker::service::Version;
+    use crate::swarm::blobs::BlobKind;
 
     #[test]
     fn stack_deploy_sends_planned_service_version_if_spec_changed_after_planning() {

@@ -3,24 +3,24 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_cluster::api::trial::Change;
-use skep_cluster::api::{
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
     ListNodesRequest, ListTasksRequest, RemoveReleasesRequest, RemoveServiceRequest, Trial, TryChangesRequest,
 };
-use skep_cluster::model::{Node, Task};
+use skep_cluster_model::{Node, Task};
 
 use super::deploy::StepNotice;
 use super::plan::Kind;
 use super::stack_filters;
 use super::state::belongs_to_stack;
 use crate::ErrorKind;
-use crate::blobs::{BlobKind, ListBlobs};
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
-use crate::networks::ListNetworks;
-use crate::services::ListServices;
-use crate::services::tasks::{ListTasks, ListedTask};
+use crate::host::networks::ListNetworks;
+use crate::swarm::blobs::{BlobKind, ListBlobs};
+use crate::swarm::services::ListServices;
+use crate::swarm::services::tasks::{ListTasks, ListedTask};
 
 /// How often to poll for the end of tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{CheckServicesRequest, ReleaseFailureKind, ServiceOutcome};
+use skep_cluster_api::{CheckServicesRequest, ReleaseFailureKind, ServiceOutcome};
 
 use super::order::sort_plan_steps;
 use super::plan::{Action, Kind, Plan, StepRequest, is_job, new_step};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use skep_cluster::api::{Release, ReleaseAction, ReleaseBlob, ReleaseStage, ReleaseState};
+use skep_cluster_api::{Release, ReleaseAction, ReleaseBlob, ReleaseStage, ReleaseState};
 use skep_image::PullOptions;
 
 use super::Prepared;
@@ -11,10 +11,10 @@ use super::desired::DesiredStack;
 use super::plan::{Action, Change, Kind, Plan, Step, StepRequest, is_job, new_step};
 use super::routes::route_secrets;
 use super::state::State;
-use crate::blobs::BlobKind;
 use crate::client::Swarm;
 use crate::docker::service::FileReference;
 use crate::error::{Error, Result};
+use crate::swarm::blobs::BlobKind;
 
 /// How a stack is rolled back.
 #[derive(Debug, Clone, Copy, Default)]

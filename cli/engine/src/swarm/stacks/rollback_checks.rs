@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use skep_cluster::api::{Release, Service};
+use skep_cluster_api::{Release, Service};
+use skep_common::blocking::try_blocking;
 use skep_image::{ImageId, PullError, PullOptions, Reference, RegistryError};
 
 use super::plan::{Plan, Step, StepRequest};
-use crate::blocking::run_blocking;
 use crate::client::Swarm;
 use crate::docker::service::ServiceSpec;
 use crate::error::{Error, Result, chain_of};
@@ -52,7 +52,7 @@ impl Swarm {
         pull_options: &PullOptions,
     ) -> Result<Availability> {
         let (engine, name) = (self.engine().clone(), image.to_owned());
-        let is_local = run_blocking(move || Ok(engine.runtime()?.images().resolve(&name).is_ok())).await?;
+        let is_local = try_blocking(move || Ok(engine.runtime()?.images().resolve(&name).is_ok())).await?;
         if ImageId::from_full_id(image).is_some() {
             let warning = format!("image {image} is not on this node, and other nodes cannot be searched by image ID");
             return Ok(if is_local { Availability::Available } else { Availability::Uncertain(warning) });

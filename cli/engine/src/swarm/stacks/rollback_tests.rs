@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use serde_json::{Value, json};
-use skep_cluster::api::{Release, ReleaseAction, ReleaseBlob, ReleaseService, ReleaseStage, ReleaseState};
+use skep_cluster_api::{Release, ReleaseAction, ReleaseBlob, ReleaseService, ReleaseStage, ReleaseState};
 
 use super::desired::{DesiredStack, build_desired_stack};
 use super::document::Document;
@@ -11,14 +11,14 @@ use super::rollback::{RollBackStack, prepare_rollback};
 use super::round_trip_tests::fixture_stacks;
 use super::state::State;
 use super::{Prepared, diff};
-use crate::blobs::BlobKind;
-use crate::compose::fixture::project;
 use crate::docker::blob::{Blob, BlobSpec, ContentVersion};
 use crate::docker::network::Network;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::Result;
-use crate::services::ValidatedSpec;
-use crate::services::compare::Comparison;
+use crate::host::compose::fixture::project;
+use crate::swarm::blobs::BlobKind;
+use crate::swarm::services::ValidatedSpec;
+use crate::swarm::services::compare::Comparison;
 
 #[derive(Default)]
 struct Model {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use skep_compose::{Config, Environment, Project, Request, load};
 
 use super::desired::{DesiredStack, build_desired_stack};
-use crate::compose::fixture::accepted_keys;
+use crate::host::compose::fixture::accepted_keys;
 
 /// Compose files, the first of which may be in memory.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl Input {
     ) -> skep_compose::Result<T> {
         let read = |path: &Path| match &self.text {
             Some(text) if path == self.files[0] => Ok(text.clone()),
-            _ => crate::compose::fixture::read_neighbour(path).or_else(|_| fs::read_to_string(path)),
+            _ => crate::host::compose::fixture::read_neighbour(path).or_else(|_| fs::read_to_string(path)),
         };
         load(&Request {
             files: self.files.clone(),

@@ -4,9 +4,9 @@ use skep_compose::{Project, Source};
 use skep_traefik::{Mount, Service};
 
 use super::{routes, spec};
-use crate::blobs::BlobKind;
 use crate::convert::traefik::{mounted_blobs, template_mount, to_checked_service};
 use crate::error::Result;
+use crate::swarm::blobs::BlobKind;
 
 /// The services in the order in which a deployment creates them.
 ///

@@ -6,9 +6,9 @@ use skep_compose::Project;
 use skep_compose::extensions::{KEY, Route};
 use skep_routes::RouteSpec;
 
-use crate::compose::shared::invalid_project_error;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
+use crate::host::compose::shared::invalid_project_error;
 
 /// Validates the routes of a project without contacting the swarm.
 ///
@@ -86,9 +86,9 @@ pub(super) fn misplaced_label_warnings(project: &Project) -> Vec<String> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::blobs::BlobKind;
-    use crate::compose::fixture::project;
-    use crate::stacks::desired::build_desired_stack;
+    use crate::host::compose::fixture::project;
+    use crate::swarm::blobs::BlobKind;
+    use crate::swarm::stacks::desired::build_desired_stack;
 
     fn with_routes(routes: &[&str]) -> Project {
         project(&format!(

@@ -5,9 +5,9 @@ use skep_image::{PullError, PullOptions};
 use super::plan::{self, Plan};
 use crate::client::Swarm;
 use crate::error::Result;
-use crate::services::compare::Comparison;
-use crate::services::edit::Edit;
-use crate::services::image::Pinning;
+use crate::swarm::services::compare::Comparison;
+use crate::swarm::services::edit::Edit;
+use crate::swarm::services::image::Pinning;
 
 impl Swarm {
     /// Plans [`Swarm::edit_service`]. Queries a registry, but changes nothing.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_cluster::model::PREDEFINED_NETWORKS;
+use skep_cluster_model::PREDEFINED_NETWORKS;
 use skep_common::names::capabilities;
 use skep_compose::model::{self, Condition, FileMount, Port, Service, UpdateConfig as Update};
 use skep_compose::{Project, Warning};
@@ -10,10 +10,6 @@ use skep_image::Platform;
 
 use super::unsupported_keys::check_unsupported_keys;
 use super::{IMAGE, NAMESPACE, devices, names};
-use crate::compose::shared::{
-    self, DEFAULT_FILE_MODE, desired_replica_count, effective_resource_limits, invalid_project_error, to_docker_mount,
-    to_env_list, to_health_config, to_hosts_file_line, with_labels,
-};
 use crate::docker::Empty;
 use crate::docker::mount::{Driver, Mount};
 use crate::docker::service::{
@@ -22,7 +18,11 @@ use crate::docker::service::{
     ReplicatedJob, ResourceRequirements, RestartPolicy, ServiceSpec, Spread, TaskSpec, Ulimit, UpdateConfig,
 };
 use crate::error::Result;
-use crate::services::drop_ignored_settings;
+use crate::host::compose::shared::{
+    self, DEFAULT_FILE_MODE, desired_replica_count, effective_resource_limits, invalid_project_error, to_docker_mount,
+    to_env_list, to_health_config, to_hosts_file_line, with_labels,
+};
+use crate::swarm::services::drop_ignored_settings;
 
 /// The references between the services of a Compose file, collected once so that converting all services takes linear time.
 pub(super) struct References<'a> {
@@ -184,7 +184,7 @@ fn to_container_spec(project: &Project, service_key: &str, service: &Service) ->
 
 fn to_relabel_label(mount: &model::Mount) -> Option<(String, String)> {
     let option = mount.bind.as_ref().filter(|_| mount.r#type == "bind")?.selinux.clone()?;
-    Some((skep_base::mount::relabel::label_key(mount.source.as_ref()?), option))
+    Some((skep_worker::mount::relabel::label_key(mount.source.as_ref()?), option))
 }
 
 fn to_docker_hook(hook: &model::Hook) -> Hook {
@@ -498,7 +498,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::compose::fixture::project;
+    use crate::host::compose::fixture::project;
 
     fn spec_and_warnings(keys: &str) -> Result<(Value, Vec<String>)> {
         let project = project(&format!("services:\n  web:\n    image: nginx\n    {}\n", keys.replace('\n', "\n    ")));

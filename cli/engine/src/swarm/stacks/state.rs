@@ -5,19 +5,18 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use skep_image::PullOptions;
 
-use super::DeployStack;
 use super::desired::DesiredStack;
-use super::{IMAGE, NAMESPACE, ResolveImage};
-use crate::blobs::{BlobKind, ListBlobs};
+use super::{DeployStack, IMAGE, NAMESPACE, ResolveImage};
 use crate::client::Swarm;
 use crate::convert::service_to_docker::to_docker_service;
 use crate::docker::blob::Blob;
 use crate::docker::network::Network;
 use crate::docker::service::{Service, ServiceSpec};
 use crate::error::{Error, Result};
-use crate::networks::ListNetworks;
-use crate::services::compare::PinnedImage;
-use crate::services::stack_keys;
+use crate::host::networks::ListNetworks;
+use crate::swarm::blobs::{BlobKind, ListBlobs};
+use crate::swarm::services::compare::PinnedImage;
+use crate::swarm::services::stack_keys;
 
 /// The swarm state that is relevant to a stack.
 #[derive(Debug, Default)]
@@ -25,7 +24,7 @@ pub(super) struct State {
     /// The stack's own services, by name.
     pub(super) services: BTreeMap<String, Service>,
     /// The same services, as the managers store them.
-    pub(super) stored_services: Vec<skep_cluster::api::Service>,
+    pub(super) stored_services: Vec<skep_cluster_api::Service>,
     /// All networks, by name.
     pub(super) networks: BTreeMap<String, Network>,
     /// All secrets, by name.
@@ -273,8 +272,8 @@ pub(super) fn belongs_to_stack(labels: Option<&BTreeMap<String, String>>, stack:
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::compose::fixture::project;
-    use crate::stacks::desired::build_desired_stack;
+    use crate::host::compose::fixture::project;
+    use crate::swarm::stacks::desired::build_desired_stack;
 
     #[test]
     fn external_stack_networks_and_secrets_must_exist() {

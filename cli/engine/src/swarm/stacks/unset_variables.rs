@@ -6,9 +6,9 @@ use skep_compose::{Blank, Project};
 
 use super::desired::DesiredStack;
 use super::state::State;
-use crate::compose::shared::invalid_project_error;
 use crate::docker::service::ServiceSpec;
 use crate::error::Result;
+use crate::host::compose::shared::invalid_project_error;
 
 /// # Errors
 /// [`crate::ErrorKind::BadArgument`], with the variable and its line.

@@ -7,8 +7,8 @@ use skep_compose::model::Service;
 use skep_compose::{ImagePolicy, Project, Warning};
 
 use super::{devices, names};
-use crate::compose::shared::{self, invalid_project_error};
 use crate::error::Result;
+use crate::host::compose::shared::{self, invalid_project_error};
 
 /// Unsupported keys that are rejected, because ignoring them would change the service's meaning.
 const REJECTED_KEYS: &[(&str, &str)] = &[

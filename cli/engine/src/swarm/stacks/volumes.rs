@@ -4,10 +4,10 @@
 //! One without such a label, as from `volume restore --as`, belongs to the stack that declares and uses it.
 
 use futures::stream::{self, StreamExt};
-use skep_cluster::api::{
+use skep_cluster_api::{
     ListExternalVolumesRequest, ListServicesRequest, ListVolumesRequest, ListVolumesResponse, VolumePhase, VolumeStatus,
 };
-use skep_cluster::one_off;
+use skep_cluster_model::one_off;
 use skep_worker::volume_data::OWNER_LABELS;
 
 use super::state::belongs_to_stack;

@@ -23,7 +23,7 @@ use self::series::NodeSeries;
 pub(crate) use self::series::{read_local_requests, read_local_series};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
-use crate::maintenance::{Request, await_unless_down};
+use crate::swarm::maintenance::{Request, await_unless_down};
 
 /// The time between two recorded usage samples, and between two points of the returned history.
 const STEP_MS: i64 = 60_000;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use skep_cluster::api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation};
+use skep_cluster_api::{BackupHealth, ListVolumesResponse, VolumeCopy, VolumeOperation};
 
 /// When the last successful backup of this copy of a volume started, and the problems of its backups in all backup targets.
 pub(super) fn backups_of_copy(volume_listing: &ListVolumesResponse, copy: &VolumeCopy) -> (Option<i64>, Vec<String>) {
@@ -48,7 +48,7 @@ fn operation_for<'a>(health: &'a BackupHealth, operations: &'a [VolumeOperation]
 
 #[cfg(test)]
 mod tests {
-    use skep_cluster::api::{OperationPurpose, VolumePhase};
+    use skep_cluster_api::{OperationPurpose, VolumePhase};
 
     use super::*;
 

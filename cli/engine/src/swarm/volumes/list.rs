@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::{ListVolumesRequest, ListVolumesResponse, VolumeCopy, VolumeStatus};
+use skep_cluster_api::{ListVolumesRequest, ListVolumesResponse, VolumeCopy, VolumeStatus};
 
 use super::health::backups_of_copy;
 use crate::Result;
 use crate::client::Swarm;
 use crate::docker::volume::Volume;
 use crate::filters::Filters;
-use crate::maintenance::NodeResult;
+use crate::swarm::maintenance::NodeResult;
 use crate::time::timestamp;
 
 /// The volumes of all nodes.

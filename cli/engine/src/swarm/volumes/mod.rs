@@ -8,11 +8,12 @@ mod snapshots;
 mod targets;
 mod warnings;
 
-pub use list::{IdentifiedVolume, NodeVolume, SwarmVolumes};
-pub use operations::{Operation, Outcome};
-pub use skep_cluster::api::{
+pub use skep_cluster_api::{
     BackupConsistency, BackupPolicy, BackupRetention, BackupTarget, CatalogEntry, CheckReport, ListCatalogResponse,
     OperationDetails, RestoreItem, SnapshotRemoval, StartCheckRequest, StartOperationRequest, StartRestoreRequest,
     StartRestoreResponse, StartVerificationRequest, VolumeOperationKind,
 };
+
+pub use list::{IdentifiedVolume, NodeVolume, SwarmVolumes};
+pub use operations::{Operation, Outcome};
 pub use snapshots::SnapshotSummary;

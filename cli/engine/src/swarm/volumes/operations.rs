@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use serde::Serialize;
-use skep_cluster::api::{
+use skep_cluster_api::{
     ListNodesRequest, ListVolumesRequest, OperationDetails, OperationPurpose, OperationRequest, StartOperationRequest,
     VolumeOperation, VolumePhase,
 };

@@ -1,7 +1,7 @@
 //! Starts volume restores, backup repository checks and backup verifications. Also sends the managers the operator's recovery requests:
 //! resuming backups, and accepting the loss of a volume's data.
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     AcceptLossRequest, ResumeBackupsRequest, StartCheckRequest, StartRestoreRequest, StartRestoreResponse,
     StartVerificationRequest,
 };

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use skep_cluster::api::{
+use skep_cluster_api::{
     BackupTargetRequest, CatalogEntry, ListCatalogResponse, RemoveSnapshotsRequest, SnapshotRemoval,
 };
-use skep_cluster::catalog::Snapshot;
+use skep_cluster_model::catalog::Snapshot;
 
 use crate::Result;
 use crate::client::Swarm;

@@ -1,6 +1,6 @@
 //! Backup targets: the restic repositories that the swarm knows by name.
 
-use skep_cluster::api::{BackupTarget, BackupTargetRequest, ListVolumesRequest, PutBackupTargetRequest};
+use skep_cluster_api::{BackupTarget, BackupTargetRequest, ListVolumesRequest, PutBackupTargetRequest};
 
 use crate::Result;
 use crate::client::Swarm;

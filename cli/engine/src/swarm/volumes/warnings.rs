@@ -1,7 +1,7 @@
 //! Says which data a node takes with it when it is removed, and how to get that back.
 
-use skep_cluster::api::{ListVolumesRequest, VolumeCopy};
-use skep_cluster::data_guard::{restore_advice, subject};
+use skep_cluster_api::{ListVolumesRequest, VolumeCopy};
+use skep_cluster_model::data_guard::{restore_advice, subject};
 
 use crate::Result;
 use crate::client::Swarm;

@@ -6,7 +6,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail};
-use skep_engine::images::{BuildImage, BuildKit, BuildPlace, BuildResult, BuildSecret, BuildSession, BuildTarget};
+use skep_engine::host::images::{
+    BuildImage, BuildKit, BuildPlace, BuildResult, BuildSecret, BuildSession, BuildTarget,
+};
 
 use super::{read_ssh_agents, run_with_progress};
 use crate::args::build::Build;
@@ -120,7 +122,7 @@ fn create_build_session(
     };
     Ok(BuildSession {
         input: match args.context.as_str() {
-            "-" => Box::new(skep_engine::images::require_complete_archive(std::io::stdin())?),
+            "-" => Box::new(skep_engine::host::images::require_complete_archive(std::io::stdin())?),
             _ => Box::new(std::io::stdin()),
         },
         secrets,

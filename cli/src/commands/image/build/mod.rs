@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
 use skep_common::blocking::run_blocking_or_unwind;
-use skep_engine::images::{
+use skep_engine::host::images::{
     BuildAccess, BuildImage, BuildResult, BuildSecret, CancellationToken, PlatformChoice, words,
 };
 use skep_image::{ImageId, Reference};

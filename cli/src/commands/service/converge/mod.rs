@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt;
 use skep_common::duration::{nanoseconds, positive_duration};
-use skep_engine::services::progress::{Event, JobProgress, PROGRESS_TIMEOUT_DEFAULT_NS, Tasks};
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::progress::{Event, JobProgress, PROGRESS_TIMEOUT_DEFAULT_NS, Tasks};
 
 use self::watchdog::Watchdog;
 pub(crate) use self::watchdog::{describe_failure, log_excerpt};
@@ -325,7 +325,7 @@ pub(crate) fn format_progress_bar(completed_steps: usize, total_steps: usize) ->
 
 #[cfg(test)]
 mod tests {
-    use skep_engine::services::progress::Progress;
+    use skep_engine::swarm::services::progress::Progress;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Error, Result, anyhow};
 use skep_common::duration::{self, nanoseconds};
-use skep_engine::services::progress::{ServiceCheck, ServiceOutcome, StallTimer};
-use skep_engine::stacks::{ReleaseFailure, ReleaseFailureKind};
 use skep_engine::swarm::Swarm;
+use skep_engine::swarm::services::progress::{ServiceCheck, ServiceOutcome, StallTimer};
+use skep_engine::swarm::stacks::{ReleaseFailure, ReleaseFailureKind};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{PROGRESS_TIMEOUT_DEFAULT, WaitOptions};

@@ -2,23 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tonic::Request;
-
-use super::release_start::{CHANGES_MAX, Proposal, check_request};
-use super::{ControlService, propose_error_to_api, refs};
-use crate::api::trial::Change;
-use crate::api::{
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
     ObjectKind, ReleaseState, SetBlobVersionResponse, StartReleaseRequest, Trial, TryChangesRequest, TryChangesResponse,
 };
-use crate::error::Error;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::releases::STACK_LABEL;
+use skep_cluster_store::{View, check_actions_fit_level, remove};
+use skep_cluster_transport::client::ROLLBACK_METADATA;
+use tonic::Request;
+
+use super::start::{CHANGES_MAX, Proposal, check_request};
+use crate::control::{ControlService, propose_error_to_api, refs};
 use crate::releases::{Start, cause_of};
 use crate::routes::RouteResolver;
 use crate::routes::protection::{Cause, Comparison};
-use crate::store::releases::STACK_LABEL;
-use crate::store::{View, check_actions_fit_level, remove};
-
-/// The metadata entry that marks the changes of a dry run as a rollback or a removal.
-pub(crate) const ROLLBACK_METADATA: &str = "skep-rollback";
 
 impl ControlService {
     pub(super) async fn try_release(&self, request: StartReleaseRequest) -> Result<TryChangesResponse, Error> {
@@ -27,7 +25,7 @@ impl ControlService {
     }
 
     /// Tries changes that are no release, as if the other services of their stacks stayed.
-    pub(super) async fn try_changes(&self, request: Request<TryChangesRequest>) -> Result<TryChangesResponse, Error> {
+    pub(crate) async fn try_changes(&self, request: Request<TryChangesRequest>) -> Result<TryChangesResponse, Error> {
         let cause = if request.metadata().contains_key(ROLLBACK_METADATA) { Cause::SideEffect } else { Cause::Edit };
         let changes = request.into_inner().trials;
         if changes.len() > CHANGES_MAX {
@@ -110,13 +108,14 @@ fn services_in_same_stacks(view: &View, changes: &[Trial]) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::api::{
+    use skep_cluster_api::{
         Annotations, BlobKind, ContainerSpec, CreateNetworkRequest, CreateServiceRequest, EndpointSpec,
         NetworkAttachmentSpec, NetworkSpec, PortConfig, RemoveServiceRequest, ServiceSpec, TaskSpec, UpdateBlobRequest,
         service_spec,
     };
-    use crate::store::Store;
+    use skep_cluster_store::Store;
+
+    use super::*;
 
     fn annotations(name: &str) -> Option<Annotations> {
         Some(Annotations { name: name.into(), ..Annotations::default() })
@@ -138,7 +137,7 @@ mod tests {
 
     #[tokio::test]
     async fn dry_run_reports_rejections_without_changing_state() {
-        let (control, store) = super::super::tests::control().await;
+        let (control, store) = crate::control::tests::control().await;
         let before = store.view().version();
         let network = NetworkSpec { annotations: annotations("new"), ..NetworkSpec::default() };
         let changes = [
@@ -161,7 +160,7 @@ mod tests {
 
     #[tokio::test]
     async fn secret_update_dry_run_reports_version_and_affected_services() {
-        let (control, store) = super::super::tests::with_users_of_a_secret().await;
+        let (control, store) = crate::control::tests::with_users_of_a_secret().await;
         let view = store.view();
         let rolls = view.services().values().find(|service| service.name() == "rolls").unwrap();
         let holding = |data: &'static str| {

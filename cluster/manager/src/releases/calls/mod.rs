@@ -1,26 +1,27 @@
 //! The `ReleaseControl` service, and the validation of the changes that releases make.
 
+pub(crate) mod dry_run;
+pub(crate) mod start;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_routes::Resolved;
-use tonic::{Request, Response, Status};
-
-use super::idempotency::IdempotencyKey;
-use super::volumes::delegate_unary;
-use super::{ControlService, logins};
-use crate::api::release_control_server::ReleaseControl;
-use crate::api::{
+use skep_cluster_api::release_control_server::ReleaseControl;
+use skep_cluster_api::{
     CheckServicesRequest, CheckServicesResponse, GetReleaseRequest, GetReleaseResponse, ListExternalVolumesRequest,
     ListExternalVolumesResponse, ListReleaseImagesRequest, ListReleaseImagesResponse, ListReleasesRequest,
     ListReleasesResponse, Release, ReleaseBlob, RemoveReleasesRequest, RemoveReleasesResponse, RollBackBlobRequest,
     StartReleaseRequest, StoreAction, TryChangesResponse, UpdateServiceRequest,
 };
-use crate::error::Error;
-use crate::model::{BlobKind, Service, ServiceSpec};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{BlobKind, Service, ServiceSpec};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::release_key;
+use skep_routes::Resolved;
+use tonic::{Request, Response, Status};
+
+use crate::control::{ControlService, delegate_unary, logins};
 use crate::releases::{Draft, Validator, history, probe};
-use crate::store::View;
-use crate::store::releases::release_key;
 
 delegate_unary! {
     ReleaseControl:
@@ -65,7 +66,7 @@ impl ControlService {
     }
 
     /// Removes a stack's releases, and the registry logins that only those releases used.
-    pub(super) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
+    pub(crate) fn remove_history(&self, view: &View, stack: &str) -> Vec<StoreAction> {
         let mut transaction_draft = Draft::new(view, self.env.clock.now_ns());
         transaction_draft.apply(history::remove_history(view, stack));
         transaction_draft.apply(self.remove_unused_logins(transaction_draft.view()));
@@ -99,7 +100,8 @@ impl Validator for ControlService {
         let Some(stored_service) = view.services().get(service_id) else {
             return self.new_service(view, service_id, spec, peer_services);
         };
-        let updated_service = super::services::apply_spec_update(view, stored_service, spec, self.env.clock.now_ns())?;
+        let updated_service =
+            crate::control::services::apply_spec_update(view, stored_service, spec, self.env.clock.now_ns())?;
         self.finish_update(view, stored_service, updated_service, &UpdateServiceRequest::default(), peer_services)
     }
 
@@ -124,7 +126,7 @@ impl Validator for ControlService {
 
     fn managers_without_image(&self, view: &View, image: &str) -> Vec<String> {
         // A manager of the previous release would never fetch it.
-        let images = self.images.as_ref().filter(|_| self.store.level() == crate::version::LEVEL);
+        let images = self.images.as_ref().filter(|_| self.store.level() == skep_cluster_model::version::LEVEL);
         images.map(|images| images.managers_without(view, image)).unwrap_or_default()
     }
 

@@ -4,23 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-
-use super::releases::find_release;
-use super::services::check_spec_is_current;
-use super::{ControlService, idempotency, logins, networks, refs, secrets, spec};
-use crate::allocator;
-use crate::api;
-use crate::api::trial::Change;
-use crate::api::{
-    CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, ReleaseState, StartReleaseRequest, StoreAction,
-    UpdateBlobRequest,
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
+    self as api, CreateNetworkRequest, Release, ReleaseAction, ReleaseBlob, ReleaseState, StartReleaseRequest,
+    StoreAction, UpdateBlobRequest,
 };
-use crate::error::Error;
-use crate::inventory::Inventory;
-use crate::model::ServiceSpec;
+use skep_cluster_model::ServiceSpec;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{View, create};
+
+use super::find_release;
+use crate::allocator;
+use crate::control::services::check_spec_is_current;
+use crate::control::{ControlService, idempotency, logins, networks, refs, secrets, spec};
 use crate::releases::pages::Pages;
 use crate::releases::{self, Draft, Monitor, Refusal, ServiceChange, Start, Validator};
-use crate::store::{View, create};
+use crate::volumes::inventory::Inventory;
 
 pub(super) const CHANGES_MAX: usize = 10_000;
 const STACK_NAME_BYTES_MAX: usize = 255;
@@ -127,13 +126,13 @@ impl ControlService {
 
     /// Advances the active release (deployment) of `stack` by committing its next steps in one transaction. Returns true if steps remain
     /// that need another transaction.
-    pub(super) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
+    pub(crate) async fn commit_release_pass(&self, stack: &str, monitor: &mut Monitor) -> Result<bool, Error> {
         self.with_cause(monitor.cause)
             .commit_with_allocation_lock(|view| Ok(self.decide_release_pass(view, stack, monitor)))
             .await
     }
 
-    pub(super) fn decide_release_pass(
+    pub(crate) fn decide_release_pass(
         &self,
         view: &View,
         stack: &str,

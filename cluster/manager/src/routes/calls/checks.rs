@@ -7,33 +7,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use itertools::Itertools;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
+use skep_cluster_store::View;
 use skep_routes::{Resolved, Route, RouteSpec};
 
-use super::ControlService;
-use crate::certificates;
-use crate::error::Error;
-use crate::model::{Blob, BlobKind, Phase, ProxySpec, RoutePort, Service};
+use crate::control::ControlService;
 use crate::releases::Draft;
 use crate::routes::errors::NO_INGRESS_NETWORK;
 use crate::routes::protection::{self, Cause};
 use crate::routes::secrets::{SecretUse, find_secret, secret_data, secret_uses, users_from_secret};
-use crate::routes::{RouteResolver, ports_to_open, target_ports};
-use crate::store::View;
+use crate::routes::{RouteResolver, certificates, ports_to_open, target_ports};
 
 impl ControlService {
-    pub(super) fn route_resolver(&self) -> MutexGuard<'_, RouteResolver> {
+    pub(crate) fn route_resolver(&self) -> MutexGuard<'_, RouteResolver> {
         self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// This service, for commits that change routes for this reason.
-    pub(super) fn with_cause(&self, cause: Cause) -> Self {
+    pub(crate) fn with_cause(&self, cause: Cause) -> Self {
         Self { cause, ..self.clone() }
     }
 
     /// Validates the proxy routes of a service that is being created, updated or rolled back, and returns the service ports that the routes
     /// target. `peer_services` are the services deployed in the same stack release. Route conflicts with them are allowed here, because the
     /// release's final routes are validated together.
-    pub(super) fn check_routes(
+    pub(crate) fn check_routes(
         &self,
         view: &View,
         service: &Service,
@@ -79,7 +78,7 @@ impl ControlService {
 
     /// Checks that a change of one service breaks no route. A release is checked as a whole instead, because its services may pass
     /// middlewares to each other.
-    pub(super) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
+    pub(crate) fn check_breaks_no_route(&self, view: &View, service: &Service) -> Result<(), Error> {
         if !view.reads_traefik_labels() {
             return Ok(());
         }
@@ -94,7 +93,7 @@ impl ControlService {
     }
 
     /// Rejects a version of a secret that a route could not use. `excluded_services` lists the services that are about to be updated.
-    pub(super) fn check_secret_fits_routes(
+    pub(crate) fn check_secret_fits_routes(
         &self,
         view: &View,
         secret: &Blob,
@@ -130,7 +129,7 @@ impl ControlService {
     }
 
     /// Refuses to remove a secret that a route names, or will name if an unfinished update is rolled back.
-    pub(super) fn check_not_used_by_routes(&self, view: &View, secret: &Blob) -> Result<(), Error> {
+    pub(crate) fn check_not_used_by_routes(&self, view: &View, secret: &Blob) -> Result<(), Error> {
         if secret.kind != BlobKind::Secret {
             return Ok(());
         }
@@ -206,7 +205,7 @@ fn check_targets(view: &View, service: &Service, old_routes: &Resolved, new_rout
 }
 
 /// Checks that the HTTP proxy's network and ports are available when the proxy is enabled or its ports change.
-pub(super) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<(), Error> {
+pub(crate) fn check_proxy_can_start(view: &View, proxy: &ProxySpec) -> Result<(), Error> {
     if view.enabled_proxy().is_some_and(|current_proxy| current_proxy.ports() == proxy.ports()) {
         return Ok(());
     }

@@ -1,27 +1,34 @@
 //! The `Routes` service: lists routes with their problems, and passes on requests about their certificates.
 
+pub(crate) mod checks;
+pub(crate) mod proxy_options;
+#[cfg(test)]
+mod tests;
+pub(crate) mod traefik;
+#[cfg(test)]
+mod traefik_tests;
+
 use std::collections::BTreeMap;
 
 use itertools::Itertools;
-use skep_routes::config::ServiceRoutes;
-use skep_routes::{Middleware, Resolved, Route, Severity, Tls, TraefikConfig};
-use tonic::{Request, Response, Status};
-
-use super::ControlService;
-use crate::api::routes_server::Routes;
-use crate::api::{
+use skep_cluster_api::routes_server::Routes;
+use skep_cluster_api::{
     AcceptRouteRequest, AcceptRouteResponse, GetRouteCaRequest, GetRouteCaResponse, ListRefusedPortsRequest,
     ListRefusedPortsResponse, ListRoutesRequest, ListRoutesResponse, RetryCertificateRequest, RetryCertificateResponse,
     RouteStatus,
 };
-use crate::certificates;
-use crate::error::Error;
-use crate::model::{Node, proxy_node_filter};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Node, proxy_node_filter};
+use skep_cluster_store::{ServiceGroup, View};
+use skep_routes::config::ServiceRoutes;
+use skep_routes::{Middleware, Resolved, Route, Severity, Tls, TraefikConfig};
+use tonic::{Request, Response, Status};
+
+use crate::control::ControlService;
 use crate::releases::probe;
 use crate::routes::errors::{configuration_errors, count_backends};
-use crate::routes::parse_declaration;
 use crate::routes::protection::{describe_bypass, describe_hold, describe_unbinding};
-use crate::store::{ServiceGroup, View};
+use crate::routes::{certificates, parse_declaration};
 
 /// How many nodes or services a warning names.
 const NAMES_MAX: usize = 10;
@@ -72,7 +79,7 @@ impl Routes for ControlService {
             Ok((actions, warnings))
         };
         let response = Response::new(AcceptRouteResponse { warnings: self.decide_and_commit(forget).await? });
-        Ok(crate::previous_release::write_warnings(response, |it| &it.warnings))
+        Ok(skep_cluster_model::previous_release::write_warnings(response, |it| &it.warnings))
     }
 
     async fn get_route_ca(&self, _: Request<GetRouteCaRequest>) -> Result<Response<GetRouteCaResponse>, Status> {
@@ -136,7 +143,7 @@ fn list_routes(view: &View, resolved_routes: &Resolved, now_ns: i64) -> ListRout
         resolved_routes.bypasses().into_iter().filter(|(route, open)| route.matcher.host == open.matcher.host);
     warnings.extend(overridden.map(describe_bypass).unique());
     warnings.extend(unread_labels_warning(view));
-    warnings.extend(crate::certificates::fallback_warning(view, now_ns));
+    warnings.extend(crate::routes::certificates::fallback_warning(view, now_ns));
     warnings.extend(certificates::warnings(view, &resolved_routes.certificates, now_ns));
     warnings.extend(difference_warnings(view, resolved_routes));
     ListRoutesResponse { routes, warnings }

@@ -3,22 +3,21 @@
 use std::sync::Arc;
 
 use itertools::Itertools;
-use tonic::{Request, Response, Status};
-
-use super::idempotency::IdempotencyKey;
-use super::volumes::delegate_unary;
-use super::{ControlService, backups, secrets};
-use crate::api::route_settings_server::RouteSettings;
-use crate::api::{
+use skep_cluster_api::route_settings_server::RouteSettings;
+use skep_cluster_api::{
     GetProxyOptionsRequest, ProxyOptions, ProxyOptionsChange, SetEncryptionRequest, SetEncryptionResponse, StoreAction,
     UpdateClusterResponse, UpdateProxyOptionsRequest,
 };
-use crate::certificates::{self, fallback_certificate};
-use crate::error::Error;
-use crate::executor::DnsClient;
-use crate::model::{Blob, BlobKind, OptionSecret, ServiceSpec, check_may_leave_managers};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::DnsClient;
+use skep_cluster_model::{Blob, BlobKind, OptionSecret, ServiceSpec, check_may_leave_managers};
+use skep_cluster_store::{View, remove_record};
+use tonic::{Request, Response, Status};
+
+use crate::control::{ControlService, delegate_unary, secrets};
+use crate::routes::certificates::{self, fallback_certificate};
 use crate::routes::secrets::{find_any_secret, secret_data};
-use crate::store::{View, remove_record};
+use crate::volumes::calls::backups;
 
 delegate_unary! {
     RouteSettings:
@@ -29,7 +28,7 @@ delegate_unary! {
 
 impl ControlService {
     /// Sets the client that validates the secrets of DNS providers.
-    pub(crate) fn with_dns_client(self, dns: Option<Arc<dyn DnsClient>>) -> Self {
+    pub fn with_dns_client(self, dns: Option<Arc<dyn DnsClient>>) -> Self {
         Self { dns, ..self }
     }
 
@@ -42,7 +41,7 @@ impl ControlService {
     }
 
     /// The store action that applies `change` to the proxy's options, or `None` if they stay the same.
-    pub(super) fn decide_proxy_options(
+    pub(crate) fn decide_proxy_options(
         &self,
         view: &View,
         change: &ProxyOptionsChange,
@@ -89,7 +88,7 @@ impl ControlService {
     }
 
     /// Refuses a new version of a secret if a proxy option that names the secret could not use it.
-    pub(super) fn check_secret_fits_options(&self, view: &View, blob: &Blob) -> Result<(), Error> {
+    pub(crate) fn check_secret_fits_options(&self, view: &View, blob: &Blob) -> Result<(), Error> {
         uses_of_blob(view, blob).dedup().try_for_each(|secret_purpose| self.check_option_secret(blob, secret_purpose))
     }
 }
@@ -98,7 +97,7 @@ fn uses_of_blob(view: &View, blob: &Blob) -> impl Iterator<Item = OptionSecret> 
     OptionSecret::uses_of(view.proxy_options(), blob.name()).filter(move |_| blob.kind == BlobKind::Secret)
 }
 
-pub(super) fn check_not_used_by_options(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
+pub(crate) fn check_not_used_by_options(view: &View, secret_or_config: &Blob) -> Result<(), Error> {
     uses_of_blob(view, secret_or_config).next().map_or(Ok(()), |usage| {
         Err(Error::in_use(format!(
             "secret '{}' is in use by the swarm's settings: free it by `skep swarm update {}`",
@@ -109,7 +108,7 @@ pub(super) fn check_not_used_by_options(view: &View, secret_or_config: &Blob) ->
 }
 
 /// Refuses a service whose tasks would get a secret that is for managers only.
-pub(super) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
+pub(crate) fn check_task_secrets(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
     let mut task_secrets = spec.task.container.secrets.iter().filter_map(|it| view.blobs().get(it.blob_id.as_str()));
     task_secrets
         .try_for_each(|it| check_may_leave_managers(view.proxy_options(), it.name()))

@@ -2,12 +2,12 @@
 
 use std::fmt::Debug;
 
+use skep_cluster_api::{self as api, ProxyOptionList, ProxySpec};
+use skep_cluster_model::{Annotations, BlobReference, ClusterSpec, Node, NodeDescription, NodeState};
+use skep_cluster_store::create;
+
 use super::*;
-use crate::api::ProxySpec;
-use crate::api::{self, ProxyOptionList};
 use crate::control::tests::control;
-use crate::model::{Annotations, BlobReference, ClusterSpec, Node, NodeDescription, NodeState};
-use crate::store::create;
 
 const BINDING: &str = "kid=k1\nhmac=c2VjcmV0c2VjcmV0c2VjcmV0\n";
 
@@ -108,7 +108,7 @@ async fn acme_credentials_are_never_shared_with_a_service_route_or_backup_target
 async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
     let (control, _) = control().await;
     for (name, condition) in
-        [("lost", crate::model::NodeCondition::Normal), ("left", crate::model::NodeCondition::Left)]
+        [("lost", skep_cluster_model::NodeCondition::Normal), ("left", skep_cluster_model::NodeCondition::Left)]
     {
         let description = NodeDescription { hostname: name.into(), ..NodeDescription::default() };
         let mut node = Node { id: name.into(), description: Some(description), ..Node::default() };
@@ -117,8 +117,8 @@ async fn the_route_list_warns_of_a_proxy_whose_node_is_down_but_has_not_left() {
         control.store.propose(vec![create(node)]).await.unwrap();
     }
     let proxy = ProxySpec { enabled: true, http_port: 8008, ..ProxySpec::default() };
-    crate::control::routes_tests::set_proxy(&control, proxy).await.unwrap();
-    let warnings = crate::control::routes_tests::list(&control).await.warnings;
+    crate::routes::calls::tests::set_proxy(&control, proxy).await.unwrap();
+    let warnings = crate::routes::calls::tests::list(&control).await.warnings;
     assert!(warnings.iter().any(|warning| warning.starts_with("nodes host-m1, lost: down")), "{warnings:?}");
 }
 

@@ -2,21 +2,20 @@
 
 use std::fmt::Debug;
 
-use tonic::Request;
-
-use super::ControlService;
-use super::tests::control;
-use crate::api;
-use crate::api::ListRoutesResponse;
-use crate::api::routes_server::Routes;
-use crate::error::Error;
-use crate::model::{
+use skep_cluster_api::routes_server::Routes;
+use skep_cluster_api::{self as api, ListRoutesResponse};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{
     Annotations, BlobKind, ClusterSpec, Mode, NetworkAttachmentSpec, PortConfig, ProxySpec, ServiceSpec,
 };
+use tonic::Request;
+
+use crate::control::ControlService;
+use crate::control::tests::control;
 
 const USERS: &str = "ada:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=\n";
 
-pub(super) fn spec(name: &str, routes: &[&str]) -> ServiceSpec {
+pub(crate) fn spec(name: &str, routes: &[&str]) -> ServiceSpec {
     let mut spec = ServiceSpec { routes: routes.iter().map(ToString::to_string).collect(), ..ServiceSpec::default() };
     spec.annotations.name = name.into();
     spec.task.container.image = "busybox".into();
@@ -27,7 +26,7 @@ fn creation(spec: ServiceSpec) -> api::CreateServiceRequest {
     api::CreateServiceRequest { spec: Some(spec.into()) }
 }
 
-pub(super) async fn create(control: &ControlService, spec: ServiceSpec) -> Result<api::Endpoint, Error> {
+pub(crate) async fn create(control: &ControlService, spec: ServiceSpec) -> Result<api::Endpoint, Error> {
     Ok(control.create_service(Request::new(creation(spec))).await?.service.unwrap().endpoint.unwrap())
 }
 

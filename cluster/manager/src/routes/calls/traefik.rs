@@ -1,20 +1,18 @@
 //! The `TraefikImport` service: stores Traefik's own configuration.
 
 use prost::Message;
-use tonic::{Request, Response, Status};
-
-use super::idempotency::IdempotencyKey;
-use super::volumes::delegate_unary;
-use super::{ControlService, out_of_sequence_error};
-use crate::api::traefik_import_server::TraefikImport;
-use crate::api::{
+use skep_cluster_api::traefik_import_server::TraefikImport;
+use skep_cluster_api::{
     GetRouteContextRequest, RouteContext, SetTraefikConfigRequest, SetTraefikConfigResponse, TraefikConfig,
 };
-use crate::error::Error;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{View, remove_record};
+use tonic::{Request, Response, Status};
+
+use crate::control::{ControlService, delegate_unary, out_of_sequence_error};
 use crate::routes::context::base_context;
 use crate::routes::import::find_regressions;
 use crate::routes::protection::Cause;
-use crate::store::{View, remove_record};
 
 const CONFIG_BYTES_MAX: usize = 1 << 20;
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::ControlService;
-use super::routes_tests::{assert_refused, create, list, set_proxy, spec};
-use super::tests::control;
-use crate::api::{SetTraefikConfigRequest, TraefikConfig};
-use crate::model::ProxySpec;
+use skep_cluster_api::{SetTraefikConfigRequest, TraefikConfig};
+use skep_cluster_model::ProxySpec;
+
+use super::tests::{assert_refused, create, list, set_proxy, spec};
+use crate::control::ControlService;
+use crate::control::tests::control;
 
 const STATIC: &str = "providers.swarm.exposedbydefault=false entrypoints.web.address=:80 entrypoints.tls.address=:443 \
                       entrypoints.tls.http.tls=true entrypoints.tls.http.middlewares=guard@file \

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::{BoundAccount, RouteAuthority, StoreAction};
+use skep_cluster_model::executor::{AccountBinding, AcmeAccount, AcmeError, AcmeServer};
+use skep_cluster_store::{View, create, update};
+
+use super::backoff::after;
 use super::binding::configured_binding;
 use super::driver::{Driver, Interrupted};
 use super::failure::{Failure, is_account_lost};
-use super::plan::after;
 use super::settings::AcmeSettings;
-use crate::api::{BoundAccount, RouteAuthority, StoreAction};
-use crate::executor::{AccountBinding, AcmeAccount, AcmeError, AcmeServer};
-use crate::store::{View, create, update};
 
 /// An ACME account younger than this is never replaced. Let's Encrypt allows ten registrations in three hours.
 const ACCOUNT_AGE_MIN: Duration = Duration::from_mins(30);

@@ -2,11 +2,11 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use skep_cluster_model::executor::AccountBinding;
+use skep_cluster_store::View;
 use skep_common::input;
 
-use crate::executor::AccountBinding;
 use crate::routes::secrets::{find_any_secret, secret_data};
-use crate::store::View;
 
 const FORMAT: &str = "write the two lines kid=KEY_ID and hmac=HMAC_KEY";
 

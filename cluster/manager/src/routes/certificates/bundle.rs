@@ -9,6 +9,7 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::server::ParsedCertificate;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skep_cluster_api::RouteCertificate;
 use skep_common::input;
 use skep_routes::Redacted;
 use skep_routes::config::Certificate;
@@ -16,7 +17,6 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::failure::printable;
 use super::x509::unbracketed;
-use crate::api::RouteCertificate;
 
 /// The number of bytes that encode to one PEM line of 64 characters.
 const PEM_LINE_BYTES: usize = 48;

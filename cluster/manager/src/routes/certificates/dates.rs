@@ -1,12 +1,12 @@
 //! Corrects the deadlines that a leader stored while its clock was ahead. A delay starts again in full, so a rate limit is
 //! still respected.
 
+use skep_cluster_api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
+use skep_cluster_store::{View, update};
 use skep_common::duration::SECOND_NS;
 
 use super::bundle::renewal_time_ns;
 use super::settings::AcmeSettings;
-use crate::api::{CertificateBackoff, Meta, RouteAuthority, RouteCertificate, StoreAction};
-use crate::store::{View, update};
 
 /// The clock difference between two leaders below which stored deadlines are not corrected, because that is not worth a write.
 const TOLERANCE_NS: i64 = 60 * SECOND_NS;

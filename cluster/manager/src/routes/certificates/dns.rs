@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::{DnsChallenge, RouteCertificate};
+use skep_cluster_model::executor::DnsClient;
+use skep_cluster_store::{View, remove_record};
 use skep_common::duration::{self, nanoseconds};
 
+use super::backoff::after;
 use super::driver::{Driver, Interrupted};
 use super::failure::Failure;
-use super::plan::after;
 use super::sha256_base64url;
-use crate::api::{DnsChallenge, RouteCertificate};
-use crate::executor::DnsClient;
 use crate::routes::secrets::{find_any_secret, secret_data};
-use crate::store::{View, remove_record};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After a record has not appeared, it stays removed for this many times as long as it was waited for.

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use skep_cluster_api::{ObjectKind, RouteCertificate, StoreAction};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::executor::{AcmeClient, AcmeError, DnsClient};
+use skep_cluster_store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
 use tokio::sync::{Mutex, Semaphore};
 
 use super::dates::correct_future_dates;
@@ -15,11 +19,7 @@ use super::failure::{Failure, may_be_lag};
 use super::plan::{AcmeJob, Plan, decide};
 use super::settings::AcmeSettings;
 use super::{Proxies, spares};
-use crate::api::{ObjectKind, RouteCertificate, StoreAction};
-use crate::env::AgentEnv;
-use crate::executor::{AcmeClient, AcmeError, DnsClient};
 use crate::routes::RouteResolver;
-use crate::store::{ProposeError, Store, TRANSACTION_ACTIONS_MAX, View, create, remove, update};
 
 /// The minimum interval between scans for due certificate work. It bounds the cost of scanning while the store is busy.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use itertools::Itertools;
+use skep_cluster_api::CertificateBackoff;
+use skep_cluster_model::executor::{AcmeError, AcmeProblem, ChallengeKind};
 
+use super::backoff::after;
 use super::limits::SHARED_PAUSE_MAX;
-use super::plan::after;
-use crate::api::CertificateBackoff;
-use crate::executor::{AcmeError, AcmeProblem, ChallengeKind};
 
 /// The retry delays after the ACME server rejects a certificate order. They allow at most four attempts per hour, which leaves one of Let's
 /// Encrypt's five permitted failed validations for a manual `route retry`. The first delay is short because the second attempt uses a

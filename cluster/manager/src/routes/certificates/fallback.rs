@@ -1,11 +1,11 @@
 //! The certificate of `--proxy-fallback-cert`.
 
+use skep_cluster_model::Blob;
+use skep_cluster_store::View;
 use skep_routes::config::FALLBACK_HOST;
 
 use super::parse_bundle;
-use crate::model::Blob;
 use crate::routes::secrets::{find_secret, secret_data};
-use crate::store::View;
 
 /// The certificate in a secret of `--proxy-fallback-cert`, and when it expires.
 pub(crate) fn fallback_certificate(secret: &Blob) -> Result<(skep_routes::config::Certificate, i64), String> {

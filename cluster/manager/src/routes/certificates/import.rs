@@ -1,19 +1,19 @@
 //! Imports a TLS certificate obtained by another ACME client. The swarm treats the certificate as issued by its configured ACME server, and
 //! renews it with that server.
 
+use skep_cluster_api::{
+    CertificateImport, ImportCertificateRequest, ImportCertificateResponse, RouteCertificate, StoreAction,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::is_staging_directory;
+use skep_cluster_store::View;
 use skep_routes::{Resolved, Tls};
 use x509_parser::pem::parse_x509_pem;
 
 use super::bundle::{Bundle, parse_bundle};
 use super::driver::record_of;
 use super::{spares, withdrawn};
-use crate::api::{
-    CertificateImport, ImportCertificateRequest, ImportCertificateResponse, RouteCertificate, StoreAction,
-};
-use crate::error::Error;
-use crate::executor::is_staging_directory;
 use crate::routes::RouteResolver;
-use crate::store::View;
 
 const PEM_BYTES_MAX: usize = 64 << 10;
 /// Substrings of the names of the current and former issuers of Let's Encrypt's staging directory.

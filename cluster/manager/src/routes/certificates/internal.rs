@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use skep_cluster_api::{RouteAuthority, RouteCertificate, StoreAction};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{Store, View, create};
 use skep_common::ErrorKind;
 
 use super::driver::{Driver, Interrupted};
 use super::failure::Failure;
 use super::{spares, store_error, x509};
-use crate::api::{RouteAuthority, RouteCertificate, StoreAction};
-use crate::env::Clock;
-use crate::error::Error;
-use crate::store::{Store, View, create};
 
 /// Loads the internal CA, creating it if there is none. Concurrent callers all get the CA that was stored first.
 pub(super) async fn load_or_create_ca(store: &dyn Store, clock: &dyn Clock) -> Result<Arc<RouteAuthority>, Error> {

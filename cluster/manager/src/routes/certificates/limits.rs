@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::{CertificateBackoff, RouteAuthority};
+use skep_cluster_store::{View, create, update};
+
+use super::backoff::{after, current_backoff};
 use super::driver::{CONCURRENT_JOBS, Driver};
 use super::failure::Failure;
-use super::plan::{after, current_backoff};
 use super::settings::AcmeSettings;
-use crate::api::{CertificateBackoff, RouteAuthority};
-use crate::store::{View, create, update};
 
 /// The `CertificateBackoff::settings_id` that marks a pause of all ACME requests. An ordinary back-off ends when the ACME settings change;
 /// this fixed ID lets the pause survive such a change.

@@ -4,6 +4,7 @@
 //! retry delays are saved in the Raft store with version-checked writes, so a new leader resumes where the previous one stopped.
 
 mod account;
+mod backoff;
 mod binding;
 mod bundle;
 mod dates;
@@ -32,6 +33,11 @@ use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::digest::{SHA256, digest};
+use skep_cluster_api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
+use skep_cluster_model::env::{AgentEnv, Clock};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::{AcmeClient, DnsClient};
+use skep_cluster_store::{ProposeError, Store, View, update};
 use skep_common::ErrorKind;
 use skep_routes::Redacted;
 use skep_routes::config::{Certificate, Challenge, ChallengeResponse, Entry};
@@ -41,23 +47,18 @@ pub(crate) use self::binding::parse_binding;
 pub(crate) use self::bundle::parse_bundle;
 pub(crate) use self::fallback::{fallback_certificate, fallback_warning};
 pub(crate) use self::report::{status, warnings};
-pub(crate) use self::rotation::KeyRotation;
-use crate::api::{CertificateBackoff, RouteAuthority, RouteCertificate, StoreAction};
-use crate::env::{AgentEnv, Clock};
-use crate::error::Error;
-use crate::executor::{AcmeClient, DnsClient};
-use crate::store::{ProposeError, Store, View, update};
+pub use self::rotation::KeyRotation;
 
 /// Lets the swarm leader wait until the nodes' HTTP proxies have applied a configuration change.
 #[async_trait]
-pub(crate) trait Proxies: Send + Sync + 'static {
+pub trait Proxies: Send + Sync + 'static {
     /// Returns when at least one proxy is connected, and all connected ones have applied this version of the store. The caller
     /// limits the wait.
     async fn wait_applied(&self, version: u64);
 }
 
 /// Issues and renews certificates until `stop`, the end of this term of leadership.
-pub(crate) async fn run(
+pub async fn run(
     store: Arc<dyn Store>,
     client: Option<Arc<dyn AcmeClient>>,
     dns: Option<Arc<dyn DnsClient>>,

@@ -5,17 +5,18 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::{AcmeChallenge, RouteCertificate};
+use skep_cluster_model::executor::{AcmeAccount, AcmeError, ChallengeKind, OfferedChallenge, OrderState};
 use skep_common::duration::nanoseconds;
 
+use super::backoff::{after, current_backoff};
 use super::bundle::parse_bundle;
 use super::driver::{Driver, Interrupted};
 use super::failure::{Failure, challenge_name, is_account_lost, may_be_lag, printable};
-use super::plan::{UNFINISHED_RETENTION, after, current_backoff};
+use super::plan::UNFINISHED_RETENTION;
 use super::settings::AcmeSettings;
 use super::spares;
 use super::x509::{self, unbracketed};
-use crate::api::{AcmeChallenge, RouteCertificate};
-use crate::executor::{AcmeAccount, AcmeError, ChallengeKind, OfferedChallenge, OrderState};
 
 const POLL_MIN: Duration = Duration::from_millis(250);
 const POLL_MAX: Duration = Duration::from_secs(4);

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_common::duration::nanoseconds;
+use skep_cluster_api::{CertificateBackoff, DnsChallenge, RouteAuthority, RouteCertificate};
+use skep_cluster_store::View;
 use skep_routes::Tls;
 
+use super::backoff::{after, current_backoff};
 use super::internal::current_issuer_id;
 use super::reuse::{Source, find_source};
 use super::settings::AcmeSettings;
 use super::{dns, limits, spares};
-use crate::api::{CertificateBackoff, DnsChallenge, RouteAuthority, RouteCertificate};
-use crate::store::View;
 
 /// How long a stalled order, or the back-off of a removed route, is retained.
 pub(super) const UNFINISHED_RETENTION: Duration = Duration::from_hours(24);
@@ -191,14 +191,6 @@ pub(super) fn decide(view: &View, hosts: &BTreeMap<String, Tls>, now_ns: i64) ->
     Plan { settings, ..certificate_plan }
 }
 
-/// The back-off, unless it was recorded under different ACME settings.
-pub(super) fn current_backoff<'a>(
-    backoff: Option<&'a CertificateBackoff>,
-    settings_id: &str,
-) -> Option<&'a CertificateBackoff> {
-    backoff.filter(|backoff| backoff.settings_id == settings_id)
-}
-
 fn next_attempt_ns(backoff: Option<&CertificateBackoff>, settings_id: &str) -> i64 {
     current_backoff(backoff, settings_id).map_or(0, |backoff| backoff.next_attempt_at_ns)
 }
@@ -207,8 +199,4 @@ fn next_attempt_ns(backoff: Option<&CertificateBackoff>, settings_id: &str) -> i
 fn keep_until_ns(record: &RouteCertificate) -> i64 {
     let attempt_ns = record.backoff.as_ref().map_or(0, |backoff| backoff.next_attempt_at_ns);
     record.expires_at_ns.max(after(attempt_ns.max(record.ordered_at_ns), UNFINISHED_RETENTION))
-}
-
-pub(super) fn after(time_ns: i64, delay: Duration) -> i64 {
-    time_ns.saturating_add(nanoseconds(delay))
 }

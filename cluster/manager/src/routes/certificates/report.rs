@@ -3,20 +3,20 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools;
+use skep_cluster_api::{BoundAccount, CertificateBackoff, DnsChallenge, RetiredAccount, RouteAuthority};
+use skep_cluster_store::View;
 use skep_common::duration;
 use skep_routes::Tls;
 
+use super::backoff::current_backoff;
 use super::binding::configured_binding;
 use super::bundle::{parse_bundle, seconds_to_ns};
 use super::driver::record_of;
 use super::limits::{PAUSE_ID, last_pause};
-use super::plan::current_backoff;
 use super::reuse::{Source, find_source, wildcard_above};
 use super::settings::AcmeSettings;
 use super::spares;
-use crate::api::{BoundAccount, CertificateBackoff, DnsChallenge, RetiredAccount, RouteAuthority};
 use crate::routes::secrets::{find_secret, secret_data};
-use crate::store::View;
 
 const SHORT_DELAY_SECONDS: i64 = 10;
 

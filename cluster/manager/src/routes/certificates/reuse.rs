@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::RouteCertificate;
+use skep_cluster_store::View;
 use skep_routes::Tls;
 
-use super::plan::current_backoff;
+use super::backoff::current_backoff;
 use super::settings::AcmeSettings;
 use super::spares;
-use crate::api::RouteCertificate;
-use crate::store::View;
 
 /// Where a host's next certificate comes from.
 pub(super) enum Source<'a> {

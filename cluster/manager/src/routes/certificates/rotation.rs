@@ -7,31 +7,31 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use skep_cluster_api::route_keys_server::RouteKeys;
+use skep_cluster_api::{
+    DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
+    ListRouteKeysResponse, ObjectKind, RetiredAccount, RotateRouteCaRequest, RouteAuthority, RouteCertificate,
+    RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
+};
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
+use skep_cluster_store::{Store, View, remove, remove_record, update};
 use skep_routes::{Resolved, Tls};
 use tonic::{Request, Response, Status};
 
 use super::account::store_account;
+use super::backoff::after;
 use super::binding::configured_binding;
 use super::driver::{Driver, record_of};
 use super::failure::{Failure, is_account_lost};
 use super::order::PROXY_TIMEOUT;
-use super::plan::after;
 use super::report::renewal_obstacle;
 use super::settings::{AcmeSettings, acme_server};
 use super::{
     Proxies, decide_and_commit, end_delay, import, internal, sha256_base64url, spares, store_error, withdrawn,
 };
-use crate::api::route_keys_server::RouteKeys;
-use crate::api::{
-    DeactivateAcmeAccountRequest, ImportCertificateRequest, ImportCertificateResponse, ListRouteKeysRequest,
-    ListRouteKeysResponse, ObjectKind, RetiredAccount, RotateRouteCaRequest, RouteAuthority, RouteCertificate,
-    RouteKey, RouteKeyRequest, RouteKeyResponse, StoreAction, WaitForProxiesRequest,
-};
-use crate::env::AgentEnv;
-use crate::error::Error;
-use crate::executor::{AcmeAccount, AcmeClient, AcmeError, AcmeServer, is_staging_directory};
 use crate::routes::RouteResolver;
-use crate::store::{Store, View, remove, remove_record, update};
 
 /// The delay after which a revoked certificate is renewed even if the client is interrupted. It gives the client time to replace the ACME
 /// account first.
@@ -41,13 +41,13 @@ const FALLBACK_NAME: &str = "the fallback certificate";
 
 type Reply<T = RouteKeyResponse> = Result<Response<T>, Status>;
 
-pub(crate) struct KeyRotation {
+pub struct KeyRotation {
     driver: Driver,
     resolver: Mutex<RouteResolver>,
 }
 
 impl KeyRotation {
-    pub(crate) fn new(
+    pub fn new(
         store: Arc<dyn Store>,
         client: Option<Arc<dyn AcmeClient>>,
         proxies: Arc<dyn Proxies>,

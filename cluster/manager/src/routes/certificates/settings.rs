@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
+use skep_cluster_api::{AcmeChallenge, ProxyOptions, ProxySpec, RouteCertificate};
+use skep_cluster_model::executor::{AcmeServer, is_staging_directory};
+use skep_cluster_store::View;
+
 use super::sha256_base64url;
 use super::spares::is_valid_acme;
 use super::x509::unbracketed;
-use crate::api::{AcmeChallenge, ProxyOptions, ProxySpec, RouteCertificate};
-use crate::executor::{AcmeServer, is_staging_directory};
 use crate::routes::secrets::find_any_secret;
-use crate::store::View;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 

@@ -5,9 +5,10 @@
 
 use std::cmp::Reverse;
 
+use skep_cluster_api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
+use skep_cluster_store::{View, remove_record};
+
 use super::driver::put;
-use crate::api::{RouteAuthority, RouteCertificate, SpareCertificates, StoreAction};
-use crate::store::{View, remove_record};
 
 /// The maximum number of spare certificates per host.
 const SPARES_MAX: usize = 4;

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_cluster_api::{RouteAuthority, StoreAction, WithdrawnKey};
+use skep_cluster_store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 use x509_parser::pem::parse_x509_pem;
 
-use super::plan::after;
+use super::backoff::after;
 use super::{sha256_base64url, spares};
-use crate::api::{RouteAuthority, StoreAction, WithdrawnKey};
-use crate::store::{TRANSACTION_ACTIONS_MAX, View, remove_record};
 
 /// How long a withdrawn key is remembered, counted from the expiry of its certificate.
 const RETENTION: Duration = Duration::from_hours(365 * 24);

@@ -7,12 +7,12 @@ use rcgen::{
     IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use ring::digest::{SHA256, digest};
+use skep_cluster_api::RouteAuthority;
 use skep_routes::Redacted;
 use skep_routes::config::Certificate;
 use time::OffsetDateTime;
 
 use super::bundle::{Bundle, seconds_to_ns};
-use crate::api::RouteAuthority;
 
 const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
 /// The start of 2026. A clock that shows an earlier time is wrong.

@@ -6,15 +6,15 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use hyper::StatusCode;
 use itertools::Itertools;
+use skep_cluster_api::{Alert, AlertTarget, StoreAction};
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::executor::{WebhookResponse, WebhookSender};
+use skep_cluster_store::View;
+use skep_cluster_store::alerts::is_heartbeat;
 
 use super::format::{self, Message};
 use super::settings::Settings;
 use super::url;
-use crate::api::{Alert, AlertTarget, StoreAction};
-use crate::env::Clock;
-use crate::executor::{WebhookResponse, WebhookSender};
-use crate::store::View;
-use crate::store::alerts::is_heartbeat;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

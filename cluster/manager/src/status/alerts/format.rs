@@ -4,13 +4,13 @@
 use itertools::Itertools;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_cluster_api::{AlertFormat, Release};
+use skep_cluster_model::executor::WebhookRequest;
+use skep_cluster_store::alerts::alert_key;
 use skep_common::human::ellipsis;
 
 use super::releases;
 use super::tracker::{Notice, State};
-use crate::api::{AlertFormat, Release};
-use crate::executor::WebhookRequest;
-use crate::store::alerts::alert_key;
 
 pub(crate) const FORMATS: [(&str, AlertFormat); 4] = [
     ("json", AlertFormat::Json),
@@ -191,8 +191,9 @@ fn to_json(Notice { state, problem, ended_ns, affected: affected_objects }: &Not
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::Problem;
+
     use super::*;
-    use crate::api::Problem;
 
     fn render(format: AlertFormat, cause: &str, count: usize) -> String {
         let problem =

@@ -1,12 +1,12 @@
 //! Finds the releases of which a target has yet to hear, and describes them.
 
 use serde_json::{Value, json};
+use skep_cluster_api::{AlertTarget, Release, ReleaseState};
+use skep_cluster_store::View;
+use skep_cluster_store::alerts::wants_stack;
+use skep_cluster_store::releases::is_active;
 
 use super::tracker::without_health_output;
-use crate::api::{AlertTarget, Release, ReleaseState};
-use crate::store::View;
-use crate::store::alerts::wants_stack;
-use crate::store::releases::is_active;
 
 /// The first release to have ended since the target's last message about one.
 pub(crate) fn next_release<'a>(view: &'a View, target: &AlertTarget) -> Option<&'a Release> {

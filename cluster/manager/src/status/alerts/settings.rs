@@ -2,12 +2,11 @@
 
 use std::ops::RangeInclusive;
 
+use skep_cluster_api::{AlertSettings, StoreAction};
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
 use skep_common::duration::{SECOND_NS, display};
 use skep_common::names::{check_swarm_name, short_id};
-
-use crate::api::{AlertSettings, StoreAction};
-use crate::error::Error;
-use crate::store::View;
 
 const KEY: &str = "swarm";
 const HOUR_NS: i64 = 3600 * SECOND_NS;

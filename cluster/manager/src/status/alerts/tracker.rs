@@ -5,14 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{Alert, AlertTarget, Problem, StoreAction};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_store::alerts::{alert_key, is_heartbeat, wants_stack};
+use skep_cluster_store::{View, remove_record};
 use skep_common::duration::SECOND_NS;
 use skep_common::human::ellipsis;
 
 use super::settings::Settings;
-use crate::api::{Alert, AlertTarget, Problem, StoreAction};
-use crate::problems::{Kind, row_of};
-use crate::store::alerts::{alert_key, is_heartbeat, wants_stack};
-use crate::store::{View, remove_record};
+use crate::status::problems::row_of;
 
 /// The maximum number of ended alerts that are kept for a failing target. The oldest are dropped.
 const ENDED_MAX: usize = 1000;
@@ -312,7 +313,7 @@ fn is_node_problem(problem: &Problem) -> bool {
 }
 
 fn delay_ns(view: &View, problem: &Problem) -> i64 {
-    problem.kind.parse::<Kind>().map_or(0, |kind| kind.delay_ns(view))
+    problem.kind.parse::<Kind>().map_or(0, |kind| view.problem_delay_ns(kind))
 }
 
 /// Strips health check output, which may contain credentials that must not leave the swarm. The errors of updates and releases quote a
@@ -335,8 +336,9 @@ fn shortened(problem: &Problem) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use skep_cluster_api::{AlertTarget, StoreTransaction};
+
     use super::*;
-    use crate::api::{AlertTarget, StoreTransaction};
 
     fn at(seconds: i64) -> Time {
         Time { wall_ns: seconds * SECOND_NS, monotonic_ns: seconds * SECOND_NS }

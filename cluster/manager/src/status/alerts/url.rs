@@ -2,12 +2,11 @@
 
 use hyper::Uri;
 use itertools::Itertools;
+use skep_cluster_api::{AlertFormat, AlertTarget};
+use skep_cluster_model::Blob;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::View;
 use skep_common::input;
-
-use crate::api::{AlertFormat, AlertTarget};
-use crate::error::Error;
-use crate::model::Blob;
-use crate::store::View;
 
 const URL_BYTES_MAX: usize = 4096;
 

@@ -4,30 +4,28 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use itertools::Itertools;
-use skep_common::duration::SECOND_NS;
-use skep_common::names::check_swarm_name;
-use tonic::{Request, Response, Status};
-
-use super::idempotency::{self, IdempotencyKey};
-use super::volumes::delegate_unary;
-use super::{ControlService, refs};
-use crate::alerts::delivery::{self, Outcome, are_alerts_undeliverable};
-use crate::alerts::format::{FORMATS, Message};
-use crate::alerts::settings::{self, DAY_NS, Settings, check_duration};
-use crate::alerts::url;
-use crate::api::alert_control_server::AlertControl;
-use crate::api::{
+use skep_cluster_api::alert_control_server::AlertControl;
+use skep_cluster_api::{
     AlertConfig, AlertFormat, AlertObjectRequest, AlertResponse, AlertSettings, AlertSilence, AlertTarget,
     CreateAlertSilenceRequest, CreateAlertTargetRequest, GetAlertConfigRequest, ListedAlertKind, ListedAlertSilence,
     ListedAlertTarget, ProblemSettings, StoreAction, UpdateAlertKindRequest,
 };
-use crate::error::Error;
-use crate::executor::WebhookSender;
-use crate::model::BlobKind;
-use crate::problems::Kind;
-use crate::store::alerts::is_heartbeat;
-use crate::store::releases::STACK_LABEL;
-use crate::store::{View, remove_record};
+use skep_cluster_model::BlobKind;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::executor::WebhookSender;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_store::alerts::is_heartbeat;
+use skep_cluster_store::releases::STACK_LABEL;
+use skep_cluster_store::{View, remove_record};
+use skep_common::duration::SECOND_NS;
+use skep_common::names::check_swarm_name;
+use tonic::{Request, Response, Status};
+
+use crate::control::{ControlService, delegate_unary, idempotency, refs};
+use crate::status::alerts::delivery::{self, Outcome, are_alerts_undeliverable};
+use crate::status::alerts::format::{FORMATS, Message};
+use crate::status::alerts::settings::{self, DAY_NS, Settings, check_duration};
+use crate::status::alerts::url;
 
 const TARGETS_MAX: usize = 16;
 const SILENCES_MAX: usize = 100;
@@ -48,11 +46,11 @@ delegate_unary! {
 
 impl ControlService {
     /// Sets the HTTP client for alerts.
-    pub(crate) fn with_webhooks(self, webhooks: Option<Arc<dyn WebhookSender>>) -> Self {
+    pub fn with_webhooks(self, webhooks: Option<Arc<dyn WebhookSender>>) -> Self {
         Self { webhooks, ..self }
     }
 
-    pub(super) fn send_alert(
+    pub(crate) fn send_alert(
         &self,
         view: &View,
         target: &AlertTarget,
@@ -299,8 +297,8 @@ fn list_kind(view: &View, problem_kind: Kind) -> ListedAlertKind {
     let threshold_unit = problem_kind.default_threshold().map(|(_, threshold_unit)| threshold_unit.name());
     ListedAlertKind {
         name: problem_kind.name().to_owned(),
-        delay_ns: problem_kind.delay_ns(view),
-        threshold: threshold_unit.map(|_| problem_kind.threshold(view)),
+        delay_ns: view.problem_delay_ns(problem_kind),
+        threshold: threshold_unit.map(|_| view.problem_threshold(problem_kind)),
         unit: threshold_unit.unwrap_or_default().to_owned(),
     }
 }

@@ -1,19 +1,21 @@
 //! The `StatusControl` service, which lists the swarm's problems.
 
+pub(crate) mod alerts;
+
+use skep_cluster_api::status_control_server::{StatusControl, StatusControlServer};
+use skep_cluster_api::{GetStatusRequest, GetStatusResponse};
 use tonic::{Request, Response, Status};
 
-use super::ControlService;
-use crate::api::status_control_server::{StatusControl, StatusControlServer};
-use crate::api::{GetStatusRequest, GetStatusResponse};
-use crate::problems::Monitor;
+use crate::control::ControlService;
+use crate::status::problems::Monitor;
 
-pub(crate) struct StatusService {
+pub struct StatusService {
     control: ControlService,
     monitor: Monitor,
 }
 
 impl ControlService {
-    pub(crate) fn status_server(&self, monitor: Monitor) -> StatusControlServer<StatusService> {
+    pub fn status_server(&self, monitor: Monitor) -> StatusControlServer<StatusService> {
         StatusControlServer::new(StatusService { control: self.clone(), monitor })
     }
 }

@@ -1,12 +1,13 @@
 //! Problems of volumes' data, and of backups and their checks.
 
+use skep_cluster_api::{BackupHealth, DataProblem, OperationPurpose, VolumeCopy};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{Node, Service};
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 
-use super::{Context, Evaluation, Kind, Object};
-use crate::api::{BackupHealth, DataProblem, OperationPurpose, VolumeCopy};
-use crate::inventory::find_problems;
-use crate::model::{Node, Service};
-use crate::store::View;
+use super::{Context, Evaluation, Object};
+use crate::volumes::inventory::find_problems;
 use crate::volumes::role::backup_role;
 use crate::volumes::{awaits_first_retry, backup_health};
 

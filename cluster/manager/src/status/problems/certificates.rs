@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
+use skep_cluster_api::RouteAuthority;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_transport::pki::{NODE_VALIDITY, certificate_validity_period};
 use skep_common::duration::{SECOND_NS, nanoseconds};
 use skep_routes::Tls;
 
-use super::{Context, Evaluation, Kind, Object, describe_duration};
-use crate::api::RouteAuthority;
-use crate::ca::{NODE_VALIDITY, certificate_validity_period};
+use super::{Context, Evaluation, Object, describe_duration};
 
 /// How long the renewal of a route's certificate may take without an error.
 const RENEWAL_NS: i64 = 3600 * SECOND_NS;
@@ -46,7 +47,7 @@ fn check_authority(context: Context<'_>, name: &str, pem: &[u8], remedy: &str, e
         Ok(validity) => {
             let expires_ns = validity.end.duration_since(UNIX_EPOCH).map_or(0, nanoseconds);
             evaluation.certificates.insert(("ca", name.to_owned()), expires_ns);
-            if expires_ns.saturating_sub(context.now_ns) >= Kind::CaCertificate.threshold_ns(context.view) {
+            if expires_ns.saturating_sub(context.now_ns) >= context.view.problem_threshold_ns(Kind::CaCertificate) {
                 return;
             }
             describe_expiry(context, expires_ns)
@@ -58,7 +59,7 @@ fn check_authority(context: Context<'_>, name: &str, pem: &[u8], remedy: &str, e
 
 fn check_nodes(context: Context<'_>, evaluation: &mut Evaluation) {
     let lifetime_ns = context.view.cluster().map(|it| it.spec.node_cert_expiry_ns).filter(|lifetime| *lifetime > 0);
-    let threshold_ns = Kind::NodeCertificate.threshold_ns(context.view);
+    let threshold_ns = context.view.problem_threshold_ns(Kind::NodeCertificate);
     // A node renews its certificate with at least a fifth of the lifetime left. Backdating can only make the renewal earlier.
     let limit_ns = threshold_ns.min(lifetime_ns.unwrap_or(nanoseconds(NODE_VALIDITY)) / 6);
     for (node, health) in context.reporting_nodes() {
@@ -89,10 +90,10 @@ fn check_routes(context: Context<'_>, evaluation: &mut Evaluation) {
     let host_owners: BTreeMap<String, &str> = services
         .flat_map(|service| service.routes.iter().map(|it| (it.matcher.host.to_string(), service.service_id.as_str())))
         .collect();
-    let limit_ns = Kind::RouteCertificate.threshold_ns(view);
+    let limit_ns = view.problem_threshold_ns(Kind::RouteCertificate);
     let mut pending_hosts = Vec::new();
     for (host, tls) in &leader_reports.routes.certificates {
-        let status = crate::certificates::status(view, host, tls, now_ns);
+        let status = crate::routes::certificates::status(view, host, tls, now_ns);
         if status.expires_at_ns != 0 {
             evaluation.certificates.insert(("route", host.clone()), status.expires_at_ns);
         }

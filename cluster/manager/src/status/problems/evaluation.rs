@@ -2,21 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::human::ellipsis;
+use skep_cluster_api::Problem;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{Node, Service, ServiceId, Task};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::STACK_LABEL;
 
-use super::Kind;
 use super::remedy::Remedy;
-use super::services::Summary;
-use crate::api::Problem;
-use crate::model::{Node, Service, ServiceId, Task};
-use crate::store::View;
-use crate::store::releases::STACK_LABEL;
-
-/// The most characters in a cause, a remedy or a name.
-const TEXT_MAX: usize = 1000;
+use super::summary::{Summary, one_line};
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Evaluation {
+pub struct Evaluation {
     /// The problems, sorted by kind and then by object name.
     pub problems: Vec<Problem>,
     /// Messages that describe which checks could not be performed.
@@ -103,13 +99,9 @@ pub(super) fn stack_of(service: &Service) -> &str {
     service.spec.annotations.labels.get(STACK_LABEL).map_or("", String::as_str)
 }
 
-pub(super) fn one_line(text: &str) -> String {
-    ellipsis(text, TEXT_MAX).replace(char::is_control, " ")
-}
-
 impl Evaluation {
     /// Whether this evaluation lacked the evidence to check for `problem`. If so, its absence does not mean that it has ended.
-    pub(crate) fn is_unknown(&self, problem: &Problem) -> bool {
+    pub fn is_unknown(&self, problem: &Problem) -> bool {
         problem.kind.parse().is_ok_and(|kind| {
             // What is unknown of a node is also unknown of its parts.
             let id = if problem.object_type == "node" { &problem.node_id } else { &problem.object_id };

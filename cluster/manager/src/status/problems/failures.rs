@@ -4,16 +4,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{CRASH_LOOP_WINDOW_NS, SHORT_RUN_NS, Service, ServiceId, SlotState, Task, TaskSlot};
+use skep_cluster_store::View;
 use skep_common::human::binary_size;
 
 use super::evaluation::stack_of;
-use super::{Context, Evaluation, Kind, Object};
-use crate::model::{CRASH_LOOP_WINDOW_NS, SHORT_RUN_NS, Service, ServiceId, SlotState, Task, TaskSlot};
-use crate::store::View;
+use super::{Context, Evaluation, Object};
 
 /// The failed tasks that this leader has seen. They are kept here because the task history limit may remove them from the store.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FailureLog {
+pub struct FailureLog {
     tasks: BTreeMap<ServiceId, BTreeMap<TaskSlot, Vec<Arc<Task>>>>,
     /// The version of the last view that was processed.
     version: Option<u64>,
@@ -22,7 +23,7 @@ pub(crate) struct FailureLog {
 impl FailureLog {
     /// Records the tasks that have failed since the previous call. For each service replica, the log retains enough failures to detect a
     /// crash loop, plus the last out-of-memory kill.
-    pub(super) fn record(&mut self, view: &View) {
+    pub fn record(&mut self, view: &View) {
         let changes = self.version.replace(view.version()).and_then(|version| view.objects_changed_since(version));
         let changed_tasks: Vec<&Arc<Task>> = match changes {
             Some(changes) => changes.tasks.iter().filter_map(|id| view.tasks().get(id)).collect(),
@@ -34,7 +35,7 @@ impl FailureLog {
             slot.push(task.clone());
             slot.sort_by_key(|task| Reverse(task.created_at_version));
             let last_oom = slot.iter().position(|task| is_oom_kill(task));
-            let limit = Kind::CrashLoop.threshold(view);
+            let limit = view.problem_threshold(Kind::CrashLoop);
             let retained_failures =
                 slot.drain(..).enumerate().filter(|(index, _)| (*index as u64) < limit || Some(*index) == last_oom);
             *slot = retained_failures.map(|(_, task)| task).collect();
@@ -43,7 +44,7 @@ impl FailureLog {
 
     /// Drops the failures that no longer count towards a problem.
     pub(super) fn expire(&mut self, view: &View, now_ns: i64) {
-        let limit_ns = CRASH_LOOP_WINDOW_NS.max(Kind::OutOfMemory.threshold_ns(view)).unsigned_abs();
+        let limit_ns = CRASH_LOOP_WINDOW_NS.max(view.problem_threshold_ns(Kind::OutOfMemory)).unsigned_abs();
         self.tasks.retain(|id, failures_by_slot| {
             failures_by_slot.retain(|_, tasks| {
                 tasks.retain(|task| task.applied_at_ns().abs_diff(now_ns) < limit_ns);
@@ -97,7 +98,12 @@ impl<'a> Failures<'a> {
     }
 
     pub(super) fn slot_state(&self, context: Context<'_>, task: &Task) -> SlotState {
-        SlotState::with_threshold(task, self.slot_tasks(task), context.now_ns, Kind::CrashLoop.threshold(context.view))
+        SlotState::with_threshold(
+            task,
+            self.slot_tasks(task),
+            context.now_ns,
+            context.view.problem_threshold(Kind::CrashLoop),
+        )
     }
 
     /// Describes the crash loop that a slot's current task is in, if it is in one.
@@ -118,8 +124,8 @@ impl<'a> Failures<'a> {
         let kills = self.0.values().flatten().filter_map(|task| Some((kill_ns(task)?, task)));
         // Any change of the tasks may be the repair.
         let kills = kills.filter(|(_, task)| task.spec == service.spec.task);
-        let kills =
-            kills.filter(|(time_ns, _)| context.age_ns(*time_ns) < Kind::OutOfMemory.threshold_ns(context.view));
+        let kills = kills
+            .filter(|(time_ns, _)| context.age_ns(*time_ns) < context.view.problem_threshold_ns(Kind::OutOfMemory));
         let Some((killed_ns, task)) = kills.max_by_key(|(time_ns, _)| *time_ns) else { return };
         let (name, node) = (service.name(), context.view.node_name(&task.node_id));
         #[allow(clippy::cast_precision_loss)]

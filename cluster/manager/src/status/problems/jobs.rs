@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use skep_cluster_api::{JobRun, ServiceOutcome};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{Service, Task, TaskState};
+use skep_cluster_store::runs::list_job_runs;
 use skep_common::duration::SECOND_NS;
 
-use super::OVERDUE_NS;
 use super::evaluation::stack_of;
 use super::remedy::{describe_wait, node_remedy};
-use super::services::{State, Subject, Summary};
-use super::{Context, Evaluation, Kind, Object, describe_duration};
-use crate::api::{JobRun, ServiceOutcome};
-use crate::model::{Service, Task, TaskState};
-use crate::store::runs::list_job_runs;
+use super::subject::Subject;
+use super::summary::{State, Summary};
+use super::{Context, Evaluation, OVERDUE_NS, Object, describe_duration};
 
 /// A cron job has failed when this many runs in a row were stopped, as when each hangs until the next replaces it.
 const STOPPED_RUNS_LIMIT: usize = 3;
@@ -89,7 +90,7 @@ fn describe_schedule(service: &Service) -> String {
 fn describe_hang(subject: &Subject<'_>, task: &Task) -> Option<String> {
     let completed = subject.tasks.iter().filter(|other| other.has_completed() && other.spec == task.spec);
     let usual_ns = completed.map(|other| other.run_time_ns()).max();
-    let limit_ns = usual_ns.map_or(Kind::JobWaiting.threshold_ns(subject.context.view), |usual_ns| {
+    let limit_ns = usual_ns.map_or(subject.context.view.problem_threshold_ns(Kind::JobWaiting), |usual_ns| {
         usual_ns.saturating_mul(10).saturating_add(OVERDUE_NS)
     });
     let run_ns = subject.context.age_ns(task.status.running_at_ns);

@@ -1,11 +1,13 @@
 //! Problems of the managers: the quorum, and members that take no part in it.
 
-use super::{Context, Evaluation, Kind, Object, list_names};
-use crate::api::Problem;
+use skep_cluster_api::Problem;
+use skep_cluster_model::problem_kind::Kind;
+
+use super::{Context, Evaluation, Object, list_names};
 
 /// What the leader knows about a manager that is a Raft voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ManagerReport {
+pub enum ManagerReport {
     Working,
     /// The manager has not had time to respond to this leader.
     Pending,

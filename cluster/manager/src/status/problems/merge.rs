@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Kind::{self, *};
-use crate::api::Problem;
-use crate::store::alerts::alert_key;
+use skep_cluster_api::Problem;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::problem_kind::Kind::*;
+use skep_cluster_store::alerts::alert_key;
 
 /// Each chain lists effects before their causes. Other kinds are independent, so one never hides another.
 const CHAINS: [&[Kind]; 2] = [
@@ -59,7 +60,7 @@ pub fn merge(problems: Vec<Problem>) -> Vec<Problem> {
 
 /// Returns the problems that may open an alert, and the keys of the alerts that must not end. Crashes and kills are still listed some time
 /// after their repair, so they continue the alert that their service has instead of opening another.
-pub(crate) fn merge_for_alerts<'a>(
+pub fn merge_for_alerts<'a>(
     problems: &[Problem],
     open_alerts: impl Iterator<Item = &'a Problem>,
 ) -> (Vec<Problem>, BTreeSet<String>) {

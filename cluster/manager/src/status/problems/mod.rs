@@ -8,47 +8,45 @@ mod certificates;
 mod evaluation;
 mod failures;
 mod jobs;
-mod kind;
-mod managers;
-mod merge;
+pub mod managers;
+pub mod merge;
 mod monitor;
 mod nodes;
 mod ports;
-mod probes;
+pub mod probes;
 mod remedy;
 mod replicas;
 mod requests;
 mod routes;
 mod services;
-mod settings;
-#[cfg(test)]
-mod tests;
+mod subject;
+mod summary;
 mod updates;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{Node, NodeId, ServiceId};
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 use skep_routes::Resolved;
 
-pub(crate) use self::evaluation::Evaluation;
+pub use self::evaluation::Evaluation;
 use self::evaluation::Object;
-pub use self::kind::{Kind, Unit};
 pub use self::managers::no_leader;
-pub use self::merge::merge;
-pub(crate) use self::merge::{merge_for_alerts, row_of};
-pub(crate) use self::monitor::Monitor;
-use crate::inventory::Inventory;
-use crate::model::{Node, NodeId, ServiceId};
-use crate::node_reports::NodeReport;
-use crate::store::View;
+pub(crate) use self::merge::row_of;
+pub use self::merge::{merge, merge_for_alerts};
+pub use self::monitor::Monitor;
+use crate::status::node_reports::NodeReport;
+use crate::volumes::inventory::Inventory;
 
 /// How late a start, a stop or a run may be before it is a problem.
 const OVERDUE_NS: i64 = 180 * skep_common::duration::SECOND_NS;
 
 /// What the leader knows of nodes, managers and routes. It is only in its memory.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reports {
+pub struct Reports {
     pub nodes: BTreeMap<NodeId, Arc<NodeReport>>,
     pub inventory: Inventory,
     /// The status of each manager that is a Raft voter.
@@ -77,7 +75,7 @@ impl Context<'_> {
 }
 
 /// Lists the swarm's problems. `since_ns` is 0 where the inputs do not say when a problem began.
-pub(crate) fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluation {
+pub fn evaluate(view: &View, reports: &Reports, now_ns: i64) -> Evaluation {
     let (context, mut evaluation) = (Context { view, reports, now_ns }, Evaluation::default());
     managers::check(context, &mut evaluation);
     nodes::check(context, &mut evaluation);

@@ -6,22 +6,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
+use skep_cluster_api::Problem;
+use skep_cluster_model::env::AgentEnv;
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::{NodeId, Service};
+use skep_cluster_store::raft::RaftNode;
+use skep_cluster_store::{Store, View};
 use tokio_util::sync::CancellationToken;
 
 use super::managers::ManagerReport;
 use super::probes::Probe;
 use super::{Evaluation, Reports, evaluate};
-use crate::api::Problem;
-use crate::env::AgentEnv;
-use crate::inventory::SharedInventory;
 use crate::logs::LogBroker;
-use crate::model::{NodeId, Service};
-use crate::node_reports::NodeReports;
-use crate::raft::RaftNode;
 use crate::releases::probe::needs_probe;
 use crate::routes::RouteResolver;
-use crate::store::{Store, View};
-use crate::timing::Timing;
+use crate::status::node_reports::NodeReports;
+use crate::volumes::inventory::SharedInventory;
 
 /// How often problems are evaluated in the background. This is the precision of a problem's start time when no client requests the list.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ const PROBE_PARALLELISM: usize = 8;
 
 /// Monitors the swarm for problems during one leader term. Clones share their state.
 #[derive(Clone)]
-pub(crate) struct Monitor {
+pub struct Monitor {
     store: Arc<dyn Store>,
     /// The Raft node; `None` in tests, where the store is not replicated.
     raft: Option<Arc<RaftNode>>,
@@ -60,7 +60,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Monitor {
-    pub(crate) fn new(store: Arc<dyn Store>, env: AgentEnv, timing: Timing, node_reports: NodeReports) -> Self {
+    pub fn new(store: Arc<dyn Store>, env: AgentEnv, timing: Timing, node_reports: NodeReports) -> Self {
         let started_at = env.clock.instant();
         Self {
             store,
@@ -75,20 +75,20 @@ impl Monitor {
         }
     }
 
-    pub(crate) fn with_raft(self, raft: Arc<RaftNode>) -> Self {
+    pub fn with_raft(self, raft: Arc<RaftNode>) -> Self {
         Self { raft: Some(raft), ..self }
     }
 
-    pub(crate) fn with_inventory(self, inventory: SharedInventory) -> Self {
+    pub fn with_inventory(self, inventory: SharedInventory) -> Self {
         Self { inventory, ..self }
     }
 
-    pub(crate) fn node_reports(&self) -> &NodeReports {
+    pub fn node_reports(&self) -> &NodeReports {
         &self.nodes
     }
 
     /// Lists the problems. It takes time in proportion to the swarm's size.
-    pub(crate) fn evaluate(&self) -> Evaluation {
+    pub fn evaluate(&self) -> Evaluation {
         let mut history = lock(&self.history);
         let (view, now_ns) = (self.store.view(), self.env.clock.now_ns());
         let mut reports = lock(&self.gathered).clone();
@@ -136,7 +136,7 @@ impl Monitor {
     }
 
     /// Records task failures and probes the ports of routes until this leader's term ends.
-    pub(crate) async fn run(self, broker: LogBroker, stop_token: CancellationToken) {
+    pub async fn run(self, broker: LogBroker, stop_token: CancellationToken) {
         // Cancel safe: all of the monitor's state is in memory, and is discarded when the leadership term ends.
         tokio::select! {
             biased;

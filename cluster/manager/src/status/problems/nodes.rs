@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{FilesystemUsage, NodeHealth};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
 use skep_common::duration::{SECOND_NS, nanoseconds};
 use skep_common::human;
 
-use super::{Context, Evaluation, Kind, Object, describe_duration, list_names};
-use crate::api::{FilesystemUsage, NodeHealth};
+use super::{Context, Evaluation, Object, describe_duration, list_names};
 use crate::ca::longest_certificate_validity;
-use crate::model::{DATA_PATH_PORT_DEFAULT, Node, NodeAvailability, NodeState};
 
 /// A node pings its peers every ten seconds, and reports the result with its next heartbeat.
 const TUNNEL_GRACE_NS: i64 = 25 * SECOND_NS;
@@ -165,7 +166,7 @@ fn check_networks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>
 }
 
 fn check_disks(context: Context<'_>, node: &Node, health: Option<&NodeHealth>, evaluation: &mut Evaluation) {
-    let limit = Kind::Disk.threshold(context.view);
+    let limit = context.view.problem_threshold(Kind::Disk);
     let disks = health.map_or(&[][..], |health| &health.disks);
     if disks.is_empty() {
         evaluation.mark_unknown(Kind::Disk, &node.id);
@@ -270,7 +271,7 @@ fn check_clocks(context: Context<'_>, evaluation: &mut Evaluation) {
     else {
         return;
     };
-    let (limit_ns, are_reports_incomplete) = (Kind::Clock.threshold_ns(context.view), context.awaits_reports());
+    let (limit_ns, are_reports_incomplete) = (context.view.problem_threshold_ns(Kind::Clock), context.awaits_reports());
     for (node, _) in context.reporting_nodes() {
         let ahead_ns = clock_offset(node).saturating_sub(median_offset);
         if ahead_ns.saturating_abs() >= limit_ns {

@@ -1,7 +1,9 @@
 //! Ports on which a service's tasks do not answer, as their nodes report.
 
-use super::services::Subject;
-use super::{Evaluation, Kind, Object};
+use skep_cluster_model::problem_kind::Kind;
+
+use super::subject::Subject;
+use super::{Evaluation, Object};
 
 pub(super) fn check(subject: &Subject<'_>, evaluation: &mut Evaluation) {
     let (service, reports) = (subject.service, &subject.context.reports.nodes);

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use skep_cluster_model::env::Clock;
+use skep_cluster_model::{RoutePort, Service, Task, TaskId};
+use skep_cluster_store::View;
 use skep_common::duration::SECOND_NS;
 
-use crate::env::Clock;
 use crate::logs::LogBroker;
-use crate::model::{RoutePort, Service, Task, TaskId};
 use crate::releases::probe::{ProbeOutcome, probe_ports};
 use crate::routes::serving_port;
-use crate::store::View;
 
 /// How long a new task has to open its port.
 const LISTEN_NS: i64 = 5 * SECOND_NS;
@@ -21,7 +21,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of the last attempt to connect to a service's route ports.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub struct Probe {
     task: TaskId,
     ports: Vec<RoutePort>,
     /// The [`container_ports`] to which the probe connected.
@@ -32,7 +32,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    pub(super) fn new(
+    pub fn new(
         view: &View,
         service: &Service,
         task: &Task,

@@ -1,11 +1,11 @@
 //! Chooses the one remedy for a service whose tasks or requests fail.
 
+use skep_cluster_api::{Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseState};
+use skep_cluster_model::{Node, NodeAvailability, Service, UpdateState};
 use skep_common::duration::SECOND_NS;
 
 use super::Context;
 use super::evaluation::stack_of;
-use crate::api::{Release, ReleaseAction, ReleaseFailureKind, ReleaseService, ReleaseState};
-use crate::model::{Node, NodeAvailability, Service, UpdateState};
 
 /// A version that has run for longer than this is not blamed for a failure.
 const NEW_VERSION_NS: i64 = 3600 * SECOND_NS;

@@ -4,14 +4,16 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{
+    Mode, Node, RestartCondition, SHORT_RUN_NS, Service, SlotState, Task, TaskSlot, TaskState, UpdateState,
+};
 use skep_common::duration::SECOND_NS;
 
 use super::remedy::{describe_wait, node_remedy};
-use super::services::{State, Subject, Summary};
-use super::{Evaluation, Kind, Object};
-use crate::model::{
-    Mode, Node, RestartCondition, SHORT_RUN_NS, Service, SlotState, Task, TaskSlot, TaskState, UpdateState,
-};
+use super::subject::Subject;
+use super::summary::{State, Summary};
+use super::{Evaluation, Object};
 use crate::orchestrator::restart::restart_policy_allows_restart;
 
 /// A backup or a clone may pause the users of a volume for two minutes.

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 
 use itertools::Itertools;
+use skep_cluster_api::RouteRequests;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{Node, Service};
 use skep_common::duration::SECOND_NS;
 
-use super::{Context, Kind, describe_duration};
-use crate::api::RouteRequests;
-use crate::model::{Node, Service};
+use super::{Context, describe_duration};
 
 /// Fewer failed requests than this are no problem, whatever their share.
 const FAILURES_MIN: u64 = 5;
@@ -37,7 +38,7 @@ impl<'a> RecentRequests<'a> {
         let sum = |count: fn(&RouteRequests) -> u64| reports.iter().map(|it| count(it.1)).fold(0, u64::saturating_add);
         let failed = sum(|requests| requests.failed);
         let total = sum(|requests| requests.served).saturating_add(failed);
-        let limit = total.saturating_mul(Kind::Route.threshold(context.view));
+        let limit = total.saturating_mul(context.view.problem_threshold(Kind::Route));
         if failed < FAILURES_MIN || failed.saturating_mul(100) < limit {
             return None;
         }

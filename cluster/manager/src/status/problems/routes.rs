@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools;
+use skep_cluster_api::Problem;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, ProxySpec, Service, Task, proxy_node_filter};
 use skep_routes::{FILE_PROVIDER, Middleware, Route, Target};
 
 use super::remedy::Remedy;
 use super::requests::{FailedRequests, RecentRequests};
-use super::services::State;
-use super::{Context, Evaluation, Kind, Object, list_names};
-use crate::api::Problem;
-use crate::model::{LOOPBACK_ONLY, MONITOR_DEFAULT_NS, ProxySpec, Service, Task, proxy_node_filter};
+use super::summary::State;
+use super::{Context, Evaluation, Object, list_names};
 use crate::releases::probe::ProbeOutcome;
 use crate::routes::errors::{configuration_errors, count_backends};
 
@@ -42,7 +43,10 @@ pub(super) fn check(context: Context<'_>, evaluation: &mut Evaluation) {
             continue;
         };
         // While a stack release moves a route from one service to another, both services declare it.
-        if view.latest_release(super::evaluation::stack_of(service)).is_some_and(crate::store::releases::is_active) {
+        if view
+            .latest_release(super::evaluation::stack_of(service))
+            .is_some_and(skep_cluster_store::releases::is_active)
+        {
             evaluation.mark_unknown(Kind::Route, &route_id(service, &problem.name));
         } else {
             add_problem(service, &problem.name, &problem.message, correction(service), evaluation);

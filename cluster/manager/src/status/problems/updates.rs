@@ -1,11 +1,13 @@
 //! Problems of service updates and stack releases.
 
+use skep_cluster_api::{Release, ReleaseFailure, ReleaseStage, ReleaseState, ServiceOutcome};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{TaskReason, UpdateState, UpdateStatus};
+
 use super::evaluation::stack_of;
 use super::remedy::node_remedy;
-use super::services::Subject;
-use super::{Context, Evaluation, Kind, Object};
-use crate::api::{Release, ReleaseFailure, ReleaseStage, ReleaseState, ServiceOutcome};
-use crate::model::{TaskReason, UpdateState, UpdateStatus};
+use super::subject::Subject;
+use super::{Context, Evaluation, Object};
 use crate::releases::history::is_stack_removed;
 
 const RELEASE_IDLE_NS: i64 = 30 * skep_common::duration::SECOND_NS;
@@ -50,7 +52,7 @@ pub(super) fn check_service(checked_service: &Subject<'_>, evaluation: &mut Eval
         }
         UpdateState::Canary
             if checked_service.context.age_ns(status.started_at_ns)
-                >= Kind::UpdateWaiting.threshold_ns(checked_service.context.view) =>
+                >= checked_service.context.view.problem_threshold_ns(Kind::UpdateWaiting) =>
         {
             (
                 Kind::UpdateWaiting,

@@ -4,24 +4,23 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use skep_common::ErrorKind;
-use tonic::{Request, Response, Status};
-
-use super::ControlService;
-use super::idempotency::IdempotencyKey;
-use super::refs::resolve_service;
-use super::spec::check_encoded_size;
-use super::volumes::{delegate_unary, resolve_current_node, resolve_operation};
-use crate::api::backup_control_server::BackupControl;
-use crate::api::{
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::{
     AcceptLossRequest, AcceptLossResponse, BackupRole, BackupTargetRequest, DescribeOperationResponse,
     ListCatalogResponse, OperationDetails, OperationPurpose, OperationRequest, RemoveSnapshotsRequest,
     RemoveSnapshotsResponse, ResumeBackupsRequest, StartCheckRequest, StartOperationResponse, StartRestoreRequest,
     StartRestoreResponse, StartVerificationRequest, StoreAction, VolumeAction, VolumeOperation, VolumeStep,
 };
-use crate::error::Error;
-use crate::model::Node;
-use crate::store::{View, create};
+use skep_cluster_model::Node;
+use skep_cluster_model::error::Error;
+use skep_cluster_store::{View, create};
+use skep_common::ErrorKind;
+use tonic::{Request, Response, Status};
+
+use super::{resolve_current_node, resolve_operation};
+use crate::control::refs::resolve_service;
+use crate::control::spec::check_encoded_size;
+use crate::control::{ControlService, delegate_unary};
 use crate::volumes::checks::{damaged_snapshots, repository_operation};
 use crate::volumes::requests::find_target;
 use crate::volumes::restore::{Replica, plan_restore};

@@ -3,18 +3,18 @@
 use std::sync::atomic::AtomicU64;
 
 use itertools::Itertools;
-use skep_common::ErrorKind;
-use skep_common::names::check_swarm_name;
-
-use super::ControlService;
-use crate::api::{
+use skep_cluster_api::{
     BackupConsistency, BackupPolicy, BackupTarget, BackupTargetRequest, BackupTargetResponse, BlobKind,
     PutBackupTargetRequest, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult,
 };
-use crate::error::Error;
-use crate::model::calendar::Calendar;
-use crate::model::{Blob, Cluster, Mode, Schedule, ServiceSpec};
-use crate::store::{View, update};
+use skep_cluster_model::calendar::Calendar;
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Blob, Cluster, Mode, Schedule, ServiceSpec};
+use skep_cluster_store::{View, update};
+use skep_common::ErrorKind;
+use skep_common::names::check_swarm_name;
+
+use crate::control::ControlService;
 use crate::volumes::checks::doubt_saved_backups;
 use crate::volumes::requests::find_target;
 use crate::volumes::state_password::{Content, check_content, check_target};
@@ -27,7 +27,7 @@ impl ControlService {
         request: PutBackupTargetRequest,
     ) -> Result<BackupTargetResponse, Error> {
         let backup_target = request.target.unwrap_or_default();
-        super::spec::check_encoded_size("a backup target", &backup_target)?;
+        crate::control::spec::check_encoded_size("a backup target", &backup_target)?;
         let name = &backup_target.name;
         check_swarm_name(name)
             .map_err(|error| Error::bad_argument(format!("invalid backup target name {name:?}: {error}")))?;
@@ -145,7 +145,7 @@ fn check_schedule(policy: &BackupPolicy) -> Result<(), Error> {
         .map_err(|error| Error::bad_argument(format!("backup schedule: {error}")))
 }
 
-pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), Error> {
+pub(crate) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), Error> {
     let uses_secret = |target: &&BackupTarget| {
         [&target.password_secret, &target.credentials_secret].iter().any(|name| name.eq_ignore_ascii_case(blob.name()))
     };
@@ -159,7 +159,7 @@ pub(super) fn check_not_used_by_targets(view: &View, blob: &Blob) -> Result<(), 
 
 /// Rejects changing a secret that is a backup repository's password. A new value would not open the repository, and the secret might be the
 /// only copy of the old one.
-pub(super) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Result<(), Error> {
+pub(crate) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Result<(), Error> {
     let target = view.backup_targets().iter().find(|target| target.password_secret.eq_ignore_ascii_case(blob.name()));
     match target.filter(|_| blob.kind == BlobKind::Secret) {
         Some(BackupTarget { name, .. }) => Err(Error::in_use(format!(
@@ -172,7 +172,7 @@ pub(super) fn check_not_a_repository_password(view: &View, blob: &Blob) -> Resul
 }
 
 /// Validates `--volume-on-drain`, `--volume-backup` and the labels about backups.
-pub(super) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
+pub(crate) fn check_volume_settings(view: &View, spec: &ServiceSpec) -> Result<(), Error> {
     if spec.move_volumes_on_drain {
         if !matches!(spec.mode, Mode::Replicated(_)) || spec.task.data_mounts().all(|mount| mount.read_only) {
             return Err(Error::bad_argument(

@@ -1,44 +1,27 @@
 //! The `VolumeControl` service: lists volumes, and starts and cancels operations on them.
 
+pub(crate) mod backup_operations;
+pub(crate) mod backups;
+
 use itertools::Itertools;
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::{
+    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, AssignVolumesResponse, BackupTargetRequest,
+    BackupTargetResponse, CancelOperationResponse, CheckVolumesRequest, CheckVolumesResponse, ListVolumesRequest,
+    ListVolumesResponse, OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse,
+    VolumeCopy, VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
+};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::{Node, NodeState, Service, ServiceSpec, is_directory};
+use skep_cluster_store::{View, create, update};
 use tonic::{Request, Response, Status};
 
-use super::idempotency::IdempotencyKey;
-use super::{ControlService, refs};
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::{
-    AcceptLossRequest, AcceptLossResponse, AssignVolumesRequest, AssignVolumesResponse, CheckVolumesRequest,
-    CheckVolumesResponse,
-};
-use crate::api::{
-    BackupTargetRequest, BackupTargetResponse, CancelOperationResponse, ListVolumesRequest, ListVolumesResponse,
-    OperationRequest, PutBackupTargetRequest, StartOperationRequest, StartOperationResponse, VolumeCopy,
-    VolumeOperation, VolumeOperationKind, VolumeStatus, VolumeUser,
-};
-use crate::error::Error;
-use crate::inventory::{Admission, Inventory, directories_of};
-use crate::model::{Node, NodeState, Service, ServiceSpec, is_directory};
+use crate::control::{ControlService, delegate_unary, refs};
 use crate::scheduler::preview;
-use crate::store::{View, create, update};
+use crate::volumes::inventory::{Admission, Inventory, directories_of, prune_protection};
 use crate::volumes::requests::{find_missing_directory, plan_operations};
 use crate::volumes::role::backup_role;
 use crate::volumes::{backup_health, existing, with_current_copies};
-
-/// Implements a gRPC service with the inherent methods of the same names.
-macro_rules! delegate_unary {
-    ($service:ident: $($method:ident($request:ident) -> $response:ident $(with $warnings:ident)?;)*) => {
-        #[tonic::async_trait]
-        impl $service for ControlService {
-            $(async fn $method(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                let key = IdempotencyKey::from_request(&request);
-                let response = Response::new(key.run_with_key(self.$method(request.into_inner())).await?);
-                $(let response = crate::previous_release::write_warnings(response, |it| &it.$warnings);)?
-                Ok(response)
-            })*
-        }
-    };
-}
-pub(super) use delegate_unary;
 
 delegate_unary! {
     VolumeControl:
@@ -63,7 +46,7 @@ impl ControlService {
     }
 
     /// The inventory for judging these specs. The nodes are asked again only if a spec has new mounts or more replicas on them.
-    pub(super) async fn inventory_for(&self, specs: &[ServiceSpec]) -> Result<Inventory, Error> {
+    pub(crate) async fn inventory_for(&self, specs: &[ServiceSpec]) -> Result<Inventory, Error> {
         let view = self.store.view();
         let needs_reports = |spec: &ServiceSpec| match view.existing_service(&spec.annotations.name) {
             Some(old) if old.spec.task.container.mounts != spec.task.container.mounts => old.has_volumes(),
@@ -77,7 +60,7 @@ impl ControlService {
     }
 
     /// Refuses a new or changed service that would endanger data.
-    pub(super) fn check_data_rules(&self, view: &View, inventory: &Inventory, service: &Service) -> Result<(), Error> {
+    pub(crate) fn check_data_rules(&self, view: &View, inventory: &Inventory, service: &Service) -> Result<(), Error> {
         let has_mounts = |it: &Service| !it.spec.task.container.mounts.is_empty();
         if !has_mounts(service) && !view.services().get(&service.id).is_some_and(|it| has_mounts(it)) {
             return Ok(());
@@ -132,7 +115,7 @@ impl ControlService {
     }
 
     async fn start_operation(&self, request: StartOperationRequest) -> Result<StartOperationResponse, Error> {
-        super::spec::check_encoded_size("a volume operation", &request)?;
+        crate::control::spec::check_encoded_size("a volume operation", &request)?;
         if VolumeOperationKind::try_from(request.kind).is_err() {
             return Err(Error::not_supported("the leader does not know this volume operation: upgrade it"));
         }
@@ -223,7 +206,7 @@ fn volume_status(view: &View, copy: &VolumeCopy) -> VolumeStatus {
         users: users.collect(),
         copy: Some(copy.clone()),
         data_id: view.data_identity(copy).map(|data| data.id.clone()).unwrap_or_default(),
-        kept_for: view.prune_protection(copy).unwrap_or_default(),
+        kept_for: prune_protection(view, copy).unwrap_or_default(),
         problem: view.data_problem(copy).unwrap_or_default(),
     }
 }

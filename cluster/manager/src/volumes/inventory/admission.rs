@@ -6,6 +6,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use itertools::Itertools;
+use skep_cluster_api::MountType;
+use skep_cluster_model::data_guard::subject;
+use skep_cluster_model::one_off::is_one_off;
+use skep_cluster_model::{ContainerSpec, DataLabel, DataSource, Mode, Mount, Service, Task, is_directory, source_name};
+use skep_cluster_store::View;
+use skep_cluster_store::releases::STACK_LABEL;
 use skep_common::duration::SECOND_NS;
 use skep_common::mount_point::same_place;
 use skep_common::names::image_volume_name;
@@ -13,13 +19,7 @@ use skep_common::names::image_volume_name;
 use super::Inventory;
 use super::locations::{DataMap, Location};
 use super::sharing::Sharing;
-use crate::api::MountType;
-use crate::data_guard::subject;
-use crate::model::one_off::is_one_off;
-use crate::model::{ContainerSpec, DataLabel, DataSource, Mode, Mount, Service, Task, is_directory, source_name};
 use crate::releases::DataRules;
-use crate::store::View;
-use crate::store::releases::STACK_LABEL;
 
 /// Docker's clients create a stack's services one by one. Those that are created within this time belong to one deploy.
 const ONE_DEPLOY_NS: i64 = 5 * SECOND_NS;

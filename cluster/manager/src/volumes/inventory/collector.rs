@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_api::{KeptVolumes, ReportVolumesRequest};
+use skep_cluster_model::NodeId;
+use skep_cluster_model::data_guard::waits_for_data;
+use skep_cluster_store::View;
+
 use super::kept::{asked_directories, kept_names};
 use super::placement::awaited_version;
 use super::{Entry, Inventory, SharedInventory, Volumes, displaced_slots, is_asked};
-use crate::api::{KeptVolumes, ReportVolumesRequest};
-use crate::data_guard::waits_for_data;
-use crate::model::NodeId;
-use crate::store::View;
 
 /// Each node is asked this often while a service names a volume.
 const PERIOD: Duration = Duration::from_secs(30);
 /// A node is asked this often while a task waits for one of its volumes. A failed request is repeated after twice the time, and so on.
 pub(crate) const ROUND: Duration = Duration::from_secs(2);
-const CONCURRENT_NODES: usize = 64;
+pub(crate) const CONCURRENT_NODES: usize = 64;
 
 /// What the nodes are told and asked.
 #[derive(Default, PartialEq)]
@@ -28,7 +29,7 @@ struct Questions {
 
 type Names = Arc<Questions>;
 
-pub(crate) struct Request {
+pub struct Request {
     pub node_id: NodeId,
     pub message: ReportVolumesRequest,
     entry: Entry,
@@ -45,7 +46,7 @@ struct LastRequest {
     failures: u32,
 }
 
-pub(crate) struct Collector {
+pub struct Collector {
     inventory: SharedInventory,
     /// The kept names, and the state from which they come.
     names: Option<([u64; 3], Names)>,
@@ -54,7 +55,7 @@ pub(crate) struct Collector {
 }
 
 impl Collector {
-    pub(crate) fn new(inventory: SharedInventory) -> Self {
+    pub fn new(inventory: SharedInventory) -> Self {
         Self { inventory, names: None, last: BTreeMap::new(), busy_nodes: BTreeSet::new() }
     }
 
@@ -74,7 +75,7 @@ impl Collector {
     }
 
     /// The requests to send now. `elapsed` is monotonic. Each must be passed to [`Self::finish`].
-    pub(crate) fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Request> {
+    pub fn plan(&mut self, view: &View, elapsed: Duration) -> Vec<Request> {
         let inventory = self.inventory.get();
         let names = self.current_names(view, &inventory);
         let awaited_version = view.unassigned_tasks().filter_map(|task| awaited_version(view, task)).max();
@@ -120,7 +121,7 @@ impl Collector {
     }
 
     /// Takes a node's report. Without one, the earlier report stays.
-    pub(crate) fn finish(&mut self, request: Request, report: Option<Volumes>) {
+    pub fn finish(&mut self, request: Request, report: Option<Volumes>) {
         let Request { node_id, entry, is_awaited, .. } = request;
         self.busy_nodes.remove(&node_id);
         let Some(last) = self.last.get_mut(&node_id) else { return };

@@ -1,9 +1,10 @@
 //! Finds the slots that are pinned to a node that can no longer take them, and whether they have files there.
 
+use skep_cluster_api::{DataProblem, Storage};
+use skep_cluster_model::{Node, NodeState, Service, Task, is_directory, source_name};
+use skep_cluster_store::View;
+
 use super::Inventory;
-use crate::api::{DataProblem, Storage};
-use crate::model::{Node, NodeState, Service, Task, is_directory, source_name};
-use crate::store::View;
 
 /// A slot whose node answers, but is drained or excluded by the constraints.
 pub(crate) struct Displaced<'a> {

@@ -1,11 +1,12 @@
 //! Finds a service's volume that has other files on another node, as when that node was down at the service's first start.
 
-use super::Inventory;
-use crate::api::{FoundVolume, VolumeCopy};
-use crate::model::{DataLabel, DataSource, Node, Service};
-use crate::store::View;
+use skep_cluster_api::{FoundVolume, VolumeCopy};
+use skep_cluster_model::{DataLabel, DataSource, Node, Service};
+use skep_cluster_store::View;
 
-pub(crate) struct Finding<'a> {
+use super::Inventory;
+
+pub struct Finding<'a> {
     pub service: &'a Service,
     /// Stays the same for as long as the finding lasts.
     pub id: String,
@@ -15,7 +16,7 @@ pub(crate) struct Finding<'a> {
     pub remedy: String,
 }
 
-pub(crate) fn find_problems<'a>(view: &'a View, inventory: &'a Inventory) -> Vec<Finding<'a>> {
+pub fn find_problems<'a>(view: &'a View, inventory: &'a Inventory) -> Vec<Finding<'a>> {
     let volumes =
         inventory.idle_volumes(view).filter(|(_, _, volume)| volume.has_files && volume.data_label.is_empty());
     let findings = volumes.filter_map(|(node, name, volume)| unused_copy(view, node, name, volume));

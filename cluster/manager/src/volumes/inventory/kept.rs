@@ -5,14 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{Platform, Release, ReleaseAction, VolumeCopy};
+use skep_cluster_model::{DataLabel, Mount, Node, NodeDescription, Service, ServiceSpec, is_directory};
+use skep_cluster_store::View;
 use skep_common::names::image_volume_name;
 
 use super::Inventory;
-use crate::api::{Platform, Release, ReleaseAction, VolumeCopy};
-use crate::model::{DataLabel, Mount, Node, NodeDescription, Service, ServiceSpec, is_directory};
 use crate::releases::history::is_stack_removed;
 use crate::releases::pending_specs;
-use crate::store::View;
 
 /// The maximum number of slots that a message lists by name.
 const NAMED_SLOTS_MAX: usize = 3;
@@ -38,7 +38,7 @@ pub(super) fn name_pattern(service: &Service, source: &str) -> Option<String> {
     Some(if one == other { one.into_owned() } else { format!("{prefix}*{}", String::from_iter(suffix.iter().rev())) })
 }
 
-/// For [`crate::api::KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes.
+/// For [`skep_cluster_api::KeptVolumes::names`]. The previous specs count, because a rollback needs their volumes.
 pub(super) fn kept_names(view: &View) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     let pending = Vec::from_iter(pending_specs(view).map(|spec| Service { spec, ..Service::default() }));
@@ -68,7 +68,7 @@ pub(super) fn kept_names(view: &View) -> BTreeMap<String, String> {
     names
 }
 
-/// The host directories that a service's slots mount, for [`crate::api::ReportVolumesRequest::directories`].
+/// The host directories that a service's slots mount, for [`skep_cluster_api::ReportVolumesRequest::directories`].
 pub(crate) fn directories_of(service: &Service) -> Vec<String> {
     let has_template = service.spec.task.container.mounts.iter().any(|mount| mount.source.contains("{{"));
     let last_slot = if has_template { service.most_replicas().clamp(1, TEMPLATE_SLOTS_MAX) } else { 1 };
@@ -86,29 +86,27 @@ pub(super) fn asked_directories(view: &View, inventory: &Inventory) -> BTreeSet<
     services.flat_map(|it| directories_of(it)).chain(inventory.planned_directories.iter().flatten().cloned()).collect()
 }
 
-impl View {
-    /// The rule for a recorded copy.
-    pub(crate) fn prune_protection(&self, copy: &VolumeCopy) -> Option<String> {
-        let slot_names = self.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
-            0 => service.name().to_owned(),
-            _ => format!("{}.{slot}", service.name()),
-        });
-        let slot_names = slot_names.collect_vec();
-        if !slot_names.is_empty() {
-            return Some(format!("it has the data of {}", slot_names.join(", ")));
-        }
-        match self.copies_of_volume(&copy.name).find_map(|other| self.slots_keeping(other).next()) {
-            Some((service, _)) => Some(format!("service {} mounts it", service.name())),
-            None => self.stack_that_dropped(copy).map(|stack| format!("a rollback of stack {stack} would mount it")),
-        }
+/// The rule for a recorded copy.
+pub(crate) fn prune_protection(view: &View, copy: &VolumeCopy) -> Option<String> {
+    let slot_names = view.slots_keeping(copy).take(NAMED_SLOTS_MAX).map(|(service, slot)| match slot {
+        0 => service.name().to_owned(),
+        _ => format!("{}.{slot}", service.name()),
+    });
+    let slot_names = slot_names.collect_vec();
+    if !slot_names.is_empty() {
+        return Some(format!("it has the data of {}", slot_names.join(", ")));
     }
+    match view.copies_of_volume(&copy.name).find_map(|other| view.slots_keeping(other).next()) {
+        Some((service, _)) => Some(format!("service {} mounts it", service.name())),
+        None => stack_that_dropped(view, copy).map(|stack| format!("a rollback of stack {stack} would mount it")),
+    }
+}
 
-    /// The stack whose latest release has removed a service that used the copy.
-    fn stack_that_dropped(&self, copy: &VolumeCopy) -> Option<&str> {
-        let has_dropped = |release: &&Release| {
-            let mut removed = release.services.iter().filter(|it| it.action() == ReleaseAction::Remove);
-            removed.any(|it| copy.parsed_slots().any(|(name, _)| name == it.name)) && !is_stack_removed(self, release)
-        };
-        self.latest_releases().find(has_dropped).map(|release| release.stack.as_str())
-    }
+/// The stack whose latest release has removed a service that used the copy.
+fn stack_that_dropped<'a>(view: &'a View, copy: &VolumeCopy) -> Option<&'a str> {
+    let has_dropped = |release: &&Release| {
+        let mut removed = release.services.iter().filter(|it| it.action() == ReleaseAction::Remove);
+        removed.any(|it| copy.parsed_slots().any(|(name, _)| name == it.name)) && !is_stack_removed(view, release)
+    };
+    view.latest_releases().find(has_dropped).map(|release| release.stack.as_str())
 }

@@ -3,11 +3,12 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_api::{DataIdentity, DataProblem, FoundMount, FoundVolume, VolumeCopy, matches_volume_pattern};
+use skep_cluster_model::one_off::is_one_off;
+use skep_cluster_model::{DataLabel, Node, Service, ServiceSpec, Task};
+use skep_cluster_store::{ServiceSlot, View};
+
 use super::Inventory;
-use crate::api::{DataIdentity, DataProblem, FoundMount, FoundVolume, VolumeCopy, matches_volume_pattern};
-use crate::model::one_off::is_one_off;
-use crate::model::{DataLabel, Node, Service, ServiceSpec, Task};
-use crate::store::{ServiceSlot, View};
 
 /// The nodes and slots of assigned tasks, by volume name.
 type Claims<'a> = BTreeMap<String, Vec<(&'a Node, ServiceSlot<'a>)>>;

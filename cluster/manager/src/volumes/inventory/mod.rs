@@ -4,7 +4,7 @@
 //! report and the store's records still count as data there, and the lack of a report proves nothing. `docs/design/volumes.md` has the rules.
 
 mod admission;
-pub(crate) mod collector;
+pub mod collector;
 mod displaced;
 mod findings;
 mod kept;
@@ -16,21 +16,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use skep_cluster_api::{FoundVolume, VolumeCopy, VolumeOperationKind};
+use skep_cluster_model::{Node, NodeId, is_directory};
+use skep_cluster_store::{Store, View};
 use tokio::sync::watch;
 
 pub(crate) use self::admission::Admission;
 pub(crate) use self::displaced::{Displaced, displaced_slots};
-pub(crate) use self::findings::find_problems;
-pub(crate) use self::kept::directories_of;
+pub use self::findings::find_problems;
+pub(crate) use self::kept::{directories_of, prune_protection};
 pub(crate) use self::locations::DataMap;
 pub(crate) use self::placement::Choice;
 pub(crate) use self::sharing::Limits;
-use crate::api::{FoundVolume, VolumeCopy, VolumeOperationKind};
-use crate::model::{Node, NodeId, is_directory};
-use crate::store::{Store, View};
 
 /// A node's volumes by name, and the sources of bind mounts by path.
-pub(crate) type Volumes = BTreeMap<String, FoundVolume>;
+pub type Volumes = BTreeMap<String, FoundVolume>;
 
 /// The outcome of the last request to a node.
 #[derive(Debug, Clone, Default)]
@@ -46,7 +46,7 @@ struct Entry {
 
 /// The volumes of all nodes. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Inventory {
+pub struct Inventory {
     nodes: OrdMap<NodeId, Entry>,
     /// Whether a collector runs, which needs an executor that has volumes. Without one, nothing waits for reports.
     pub is_collected: bool,
@@ -96,7 +96,7 @@ impl Inventory {
     }
 
     /// A node's volume, or its directory if that has files.
-    pub(crate) fn volume(&self, node_id: &str, name: &str) -> Option<&FoundVolume> {
+    pub fn volume(&self, node_id: &str, name: &str) -> Option<&FoundVolume> {
         self.report(node_id, name).filter(|found| found.has_files || !is_directory(name))
     }
 
@@ -165,31 +165,31 @@ impl Inventory {
 
 /// The leader's inventory. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SharedInventory(watch::Sender<Inventory>);
+pub struct SharedInventory(watch::Sender<Inventory>);
 
 impl SharedInventory {
     /// An inventory that a [`collector::Collector`] will fill.
-    pub(crate) fn collected() -> Self {
+    pub fn collected() -> Self {
         Self(watch::Sender::new(Inventory { is_collected: true, ..Inventory::default() }))
     }
 
     /// What `self` has now, for a caller that cannot wait for reports.
-    #[cfg(test)]
-    pub(crate) fn frozen(&self) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn frozen(&self) -> Self {
         Self(watch::Sender::new(self.get().without_waiting()))
     }
 
-    pub(crate) fn get(&self) -> Inventory {
+    pub fn get(&self) -> Inventory {
         self.0.borrow().clone()
     }
 
     /// Signals a changed report, and one that something has waited for.
-    pub(crate) fn watch(&self) -> watch::Receiver<Inventory> {
+    pub fn watch(&self) -> watch::Receiver<Inventory> {
         self.0.subscribe()
     }
 
     /// Drops a volume that a probe has found missing since the node's last report.
-    pub(crate) fn forget(&self, node_id: &str, name: &str) {
+    pub fn forget(&self, node_id: &str, name: &str) {
         self.0.send_if_modified(|inventory| {
             let volumes = inventory.nodes.get_mut(node_id).and_then(|entry| entry.volumes.as_mut());
             volumes.filter(|it| it.contains_key(name)).and_then(|it| Arc::make_mut(it).remove(name)).is_some()
@@ -197,7 +197,7 @@ impl SharedInventory {
     }
 
     /// Has all nodes asked again, also about `directories`, and waits until each has answered or failed to.
-    pub(crate) async fn refresh(&self, store: &dyn Store, directories: Vec<String>) -> Inventory {
+    pub async fn refresh(&self, store: &dyn Store, directories: Vec<String>) -> Inventory {
         let (mut changes, mut views, mut refresh) = (self.watch(), store.watch(), 0);
         self.0.send_modify(|inventory| {
             inventory.refreshes += 1;

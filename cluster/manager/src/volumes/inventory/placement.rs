@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_model::data_guard::waits_for_data;
+use skep_cluster_model::{DataSource, Node, NodeId, Service, Task, TaskState, is_directory};
+use skep_cluster_store::View;
 
 use super::locations::{DataMap, Location};
 use super::sharing::Sharing;
-use crate::data_guard::waits_for_data;
-use crate::model::{DataSource, Node, NodeId, Service, Task, TaskState, is_directory};
-use crate::store::View;
 
 /// What a slot's volumes mean for its task. A slot without a choice may run on any node within the [`super::Limits`].
 #[derive(Debug, Clone, PartialEq)]

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
+use skep_cluster_api::{FoundVolume, Storage};
+use skep_cluster_model::{DataLabel, DataSource, Mode, Node, NodeId, Service, Task, is_directory};
 
 use super::locations::{DataMap, Location};
-use crate::api::{FoundVolume, Storage};
-use crate::model::{DataLabel, DataSource, Mode, Node, NodeId, Service, Task, is_directory};
 
 /// How a service's tasks use the copies of a volume or a host directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

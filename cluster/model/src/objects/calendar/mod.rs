@@ -3,7 +3,7 @@
 //! Zones come from the host's /usr/share/zoneinfo. A time skipped by a daylight saving change is due right after the
 //! change; a repeated time is due once. Intervals of minutes or hours follow elapsed time.
 
-pub(crate) mod timetable;
+pub mod timetable;
 
 use std::cmp::Ordering;
 
@@ -17,7 +17,7 @@ use super::Schedule;
 
 /// Why a schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum CalendarError {
+pub enum CalendarError {
     #[error(
         "invalid schedule {schedule:?}: {reason}: give minute, hour, day of month, month and day of week, such as \"0 3 * * *\""
     )]
@@ -38,7 +38,7 @@ impl Schedule {
 
 /// A parsed schedule.
 #[derive(Debug)]
-pub(crate) struct Calendar {
+pub struct Calendar {
     cron: Cron,
     zone: TimeZone,
 }
@@ -48,7 +48,7 @@ impl Calendar {
     ///
     /// # Errors
     /// [`CalendarError`] if the cron expression is invalid or never due, or if this host does not know the time zone.
-    pub(crate) fn new(schedule: &Schedule) -> Result<Self, CalendarError> {
+    pub fn new(schedule: &Schedule) -> Result<Self, CalendarError> {
         // With `NoWildcard`, the cron parser treats a list of hours such as `3,15` as fixed times of day. A twice-daily schedule then
         // handles daylight saving changes the same way as a daily one.
         let parser = CronParser::builder()
@@ -71,14 +71,14 @@ impl Calendar {
     }
 
     /// The next run after the given time, both in nanoseconds since the epoch; `None` if there is none.
-    pub(crate) fn next_run_after(&self, time_ns: i64) -> Option<i64> {
+    pub fn next_run_after(&self, time_ns: i64) -> Option<i64> {
         let start_time = Timestamp::from_nanosecond(time_ns.into()).ok()?.to_zoned(self.zone.clone());
         let next_run = self.cron.find_next_occurrence(&CronTime(start_time), false).ok()?;
         i64::try_from(next_run.0.timestamp().as_nanosecond()).ok()
     }
 
     /// Formats a time (nanoseconds since the epoch) in the schedule's time zone.
-    pub(crate) fn format_time(&self, time_ns: i64) -> String {
+    pub fn format_time(&self, time_ns: i64) -> String {
         let zoned_time = Timestamp::from_nanosecond(time_ns.into()).unwrap_or_default().to_zoned(self.zone.clone());
         zoned_time.strftime("%Y-%m-%d %H:%M %Z").to_string()
     }

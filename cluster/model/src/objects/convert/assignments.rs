@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
+use skep_cluster_api as api;
+use skep_cluster_api::assignment::Item;
+
 use super::super::{
     AssignedNetwork, Assignment, AssignmentKey, Batch, Change, NetworkEndpoint, NetworkService, NetworkTables,
 };
 use super::proxy::{decode_entry, encode_entry};
-use crate::api::{self, assignment::Item};
 
 mirror! { AssignedNetwork {
     plain: [id name subnet gateway vni ingress internal driver_options lb_address driver config_from ipv6_subnet more_subnets]
@@ -218,7 +220,7 @@ mod tests {
 
     #[test]
     fn size_of_protobuf_change_enums_stays_below_half_of_task_struct() {
-        let sizes = [size_of::<api::AssignmentChange>(), size_of::<crate::api::StoreAction>()];
+        let sizes = [size_of::<api::AssignmentChange>(), size_of::<skep_cluster_api::StoreAction>()];
         assert!(sizes.iter().all(|size| *size < size_of::<api::Task>() / 2), "{sizes:?}");
     }
 }

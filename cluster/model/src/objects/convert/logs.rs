@@ -1,7 +1,8 @@
 //! Protobuf conversions of container log lines and log requests.
 
+use skep_cluster_api as api;
+
 use super::super::{BrokerRequest, LogBatch, LogLine, LogOptions, LogStream, TaskId, TaskLine, TunnelEnd};
-use crate::api;
 
 /// The stream number that marks a line as stderr.
 const STDERR: u32 = 2;
@@ -131,7 +132,7 @@ impl From<api::PublishLogsMessage> for LogBatch {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{TunnelEnd, TunnelProgram};
+    use crate::objects::{TunnelEnd, TunnelProgram};
 
     #[test]
     fn log_broker_requests_and_batches_round_trip_through_protobuf() {

@@ -1,6 +1,8 @@
 //! Conversions between the protobuf types (gRPC and Raft log) and the model. Missing fields are handled only here: they
 //! get their defaults.
 
+use skep_cluster_api::{self as api, service_spec};
+
 use super::task_reason::TaskDetails;
 use super::{
     Attachment, Blob, Cluster, Endpoint, EndpointSpec, Mode, Network, NetworkAttachment, NetworkAttachmentSpec,
@@ -8,7 +10,6 @@ use super::{
     RestartPolicy, Schedule, Service, ServiceSpec, Task, TaskCause, TaskReason, TaskSpec, TaskStatus, UpdateConfig,
     UpdateStatus, VirtualIp,
 };
-use crate::api::{self, service_spec};
 use crate::migrate::views;
 use crate::previous_release;
 

@@ -2,10 +2,9 @@
 
 use serde::Deserialize;
 use serde_json::Value;
+use skep_cluster_api::ProxyEntry;
 use skep_routes::config::{Entry, ServiceRoutes};
 use skep_routes::{Matcher, Route};
-
-use crate::api::ProxyEntry;
 
 const UNSUPPORTED: &str = "this node's release of skep does not support one of the route's options: upgrade the node";
 

@@ -1,7 +1,8 @@
 //! Conversions from the model to the objects in the Raft log.
 
-use crate::api::{self, Object, object};
-use crate::model::{Attachment, Blob, Cluster, Network, Node, Service, Task};
+use skep_cluster_api::{self as api, Object, object};
+
+use crate::objects::{Attachment, Blob, Cluster, Network, Node, Service, Task};
 
 macro_rules! into_object {
     ($($name:ident by $convert:path;)*) => {$(

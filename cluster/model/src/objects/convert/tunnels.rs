@@ -1,7 +1,9 @@
 //! Protobuf conversions of tunnel targets.
 
+use skep_cluster_api as api;
+use skep_cluster_api::tunnel_target::End;
+
 use super::super::{TunnelEnd, TunnelProgram};
-use crate::api::{self, tunnel_target::End};
 
 /// Maps an empty protobuf string to `None`.
 fn non_empty(text: String) -> Option<String> {
@@ -67,7 +69,7 @@ impl From<TunnelEnd> for End {
 
 impl TunnelEnd {
     /// The tunnel's target; `None` if it is invalid or unknown to this release.
-    pub(crate) fn from_target(target: api::TunnelTarget) -> Option<Self> {
+    pub fn from_target(target: api::TunnelTarget) -> Option<Self> {
         Some(match target.end? {
             End::Program(exec_spec) => Self::Program(exec_spec.into()),
             End::Attach(api::TunnelAttach { stdin }) => Self::Attach { stdin },

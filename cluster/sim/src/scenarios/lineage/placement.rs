@@ -1,11 +1,11 @@
 //! Judges a slot's first start, and a prune, by what is on the disks: volumes that an operator has created, and those of other services.
 
 use itertools::Itertools;
+use skep_cluster_model::{DataLabel, Task};
 
 use super::oracle::{FOUND_DATA, Invariant, Oracle, Slot};
 use super::steps::Volume;
 use super::swarm::Swarm;
-use crate::model::{DataLabel, Task};
 
 impl Swarm {
     /// The first replica of a service, and a job, mean the volume that an operator has imported or that a service runs on.

@@ -4,10 +4,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard};
 
 use itertools::Itertools;
+use skep_cluster_api::{CatalogEntry, VolumeStep, VolumeStepResult};
+use skep_cluster_manager::volumes::driver::StepTransport;
 
 use super::oracle::{Files, Location};
-use crate::api::{CatalogEntry, VolumeStep, VolumeStepResult};
-use crate::volumes::driver::StepTransport;
 
 /// A snapshot. skep sees only `entry`, and the oracle never reads its tags.
 #[derive(Clone)]

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
+use skep_cluster_api::{
+    CatalogEntry, CheckReport, DataFinding, DataIdentity, DataProbeResult, FoundMount, FoundVolume, KeptVolumes,
+    RestoreItem, VolumeAction, VolumeOperation, VolumeOperationKind, VolumeStep, VolumeStepResult,
+};
+use skep_cluster_manager::volumes::inventory::Volumes;
+use skep_cluster_manager::volumes::probes::Probe;
+use skep_cluster_model::catalog::{self, BackupRequest, Snapshot};
+use skep_cluster_model::data_guard::{self, LocalData};
+use skep_cluster_model::env::Random;
+use skep_cluster_model::{Task, TaskCause, TaskReport};
+
 use super::Release;
 use super::oracle::{Files, Oracle};
 use super::repository::Saved;
 use super::swarm::Swarm;
-use crate::api::{
-    CatalogEntry, CheckReport, DataFinding, DataIdentity, DataProbeResult, RestoreItem, VolumeAction, VolumeOperation,
-    VolumeOperationKind, VolumeStep, VolumeStepResult,
-};
-use crate::api::{FoundMount, FoundVolume, KeptVolumes};
-use crate::catalog::{self, BackupRequest, Snapshot};
-use crate::data_guard::{self, LocalData};
-use crate::env::Random;
-use crate::inventory::Volumes;
-use crate::model::{Task, TaskCause, TaskReport};
-use crate::volumes::probes::Probe;
 
 #[derive(Clone, Default)]
 pub(super) struct Volume {

@@ -6,6 +6,25 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use itertools::Itertools;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::{
+    Annotations, BackupTarget, BlobKind, CreateBlobRequest, ListVolumesRequest, ListVolumesResponse, VolumeCopy,
+    VolumeStepResult,
+};
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::dispatcher::status::apply_report;
+use skep_cluster_manager::logs::LogBroker;
+use skep_cluster_manager::volumes::distrust_saved_volumes;
+use skep_cluster_manager::volumes::inventory::collector::Collector;
+use skep_cluster_manager::volumes::probes::ProbePlanner;
+use skep_cluster_manager::volumes::steps::{build_step, pending_jobs};
+use skep_cluster_model::env::{AgentEnv, Random};
+use skep_cluster_model::timing::Timing;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Cluster, ClusterSpec, DataLabel, ServiceSpec, Task, TaskReport, TaskState};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{Store, View, create, update};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -13,26 +32,8 @@ use super::Release;
 use super::oracle::{Invariant, Location, Oracle, Slot, Slots, WAIT};
 use super::repository::Repository;
 use super::steps::{Disk, Host};
-use crate::api::control_server::Control;
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::{
-    Annotations, BackupTarget, BlobKind, CreateBlobRequest, ListVolumesRequest, ListVolumesResponse, VolumeCopy,
-    VolumeStepResult,
-};
-use crate::control::ControlService;
-use crate::dispatcher::status::apply_report;
-use crate::env::{AgentEnv, Random};
-use crate::inventory::collector::Collector;
-use crate::logs::LogBroker;
-use crate::model::{Cluster, ClusterSpec, DataLabel, ServiceSpec, Task, TaskReport, TaskState};
-use crate::sim::world::{Seeded, act};
-use crate::sim::{SECOND, World};
-use crate::store::{MemoryStore, Store, View, create, update};
-use crate::timing::Timing;
-use crate::version::LEVEL;
-use crate::volumes::distrust_saved_volumes;
-use crate::volumes::probes::ProbePlanner;
-use crate::volumes::steps::{build_step, pending_jobs};
+use crate::world::{Seeded, act};
+use crate::{SECOND, World};
 
 pub(super) const TARGET: &str = "offsite";
 pub(super) const DAY: i64 = 24 * 3600 * SECOND;

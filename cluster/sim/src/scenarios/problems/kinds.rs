@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use super::super::probes::Probe;
-use super::*;
-use crate::api::OperationPurpose::{Backup, Check, SwarmBackup};
-use crate::api::{
+use skep_cluster_api::OperationPurpose::{Backup, Check, SwarmBackup};
+use skep_cluster_api::{
     AlertTarget, BackupPolicy, BackupTarget, DataProblem, OperationPurpose, Release, ReleaseService, ReleaseState,
     RouteAuthority, RouteCertificate, VolumeData, VolumeOperation, VolumePhase,
 };
-use crate::model::{Mount, NodeAvailability, ProxySpec, UpdateConfig, UpdateFailureAction};
-use crate::releases::probe::ProbeOutcome;
-use crate::sim::scale;
-use crate::store::create;
-use crate::store::releases::release_key;
+use skep_cluster_manager::releases::probe::ProbeOutcome;
+use skep_cluster_manager::status::problems::probes::Probe;
+use skep_cluster_model::testing::scale;
+use skep_cluster_model::{Mount, NodeAvailability, ProxySpec, UpdateConfig, UpdateFailureAction};
+use skep_cluster_store::create;
+use skep_cluster_store::releases::release_key;
+
+use super::*;
 
 /// The list, words in its first cause, what causes it, and what ends it.
 type Case = (&'static str, &'static str, fn(&mut Swarm), fn(&mut Swarm));
@@ -78,7 +79,7 @@ const CASES: &[Case] = &[
     ("route web.example.com", "refused on port 80", |s| { s.route("off"); s.probe(ProbeOutcome::Refused) }, |s| s.probe(ProbeOutcome::Accepted)),
     ("route web.example.com", "9 of its 9", |s| { s.route("off"); s.fail_requests("b", "web.example.com") }, HEALTHY),
     ("route web.example.com", "no replicas", |s| { s.route("off"); s.change(|it| it.mode = replicated(0, "app").mode, 20); s.fail_requests("b", "web.example.com") }, HEALTHY),
-    ("disk b:/data", "/data is 100% full", |s| s.health("b").disks.push(crate::api::FilesystemUsage { path: "/data".into(), used_bytes: 1, ..Default::default() }), HEALTHY),
+    ("disk b:/data", "/data is 100% full", |s| s.health("b").disks.push(skep_cluster_api::FilesystemUsage { path: "/data".into(), used_bytes: 1, ..Default::default() }), HEALTHY),
     ("route-certificate web.example.com", "ACME is off", |s| s.route("acme"), REMOVE),
     ("route-certificate web.example.com", "expires in", |s| s.internal_route(900, 13), REMOVE),
     ("alert-target ops", "500", |s| s.target("500", false), |s| s.target("", false)),
@@ -109,7 +110,8 @@ fn status_reports_rejected_router_from_traefik_files() {
     });
     let router = [("rule", "Host(`a`)"), ("entrypoints", "web"), ("service", "absent")];
     let dynamic_options = router.map(|(key, value)| (format!("http.routers.a.{key}"), value.to_owned())).into();
-    let record = swarm.world.view.put_record("", crate::api::TraefikConfig { dynamic_options, ..Default::default() });
+    let record =
+        swarm.world.view.put_record("", skep_cluster_api::TraefikConfig { dynamic_options, ..Default::default() });
     swarm.world.apply(vec![record]);
     assert_eq!(swarm.listed(), "route a");
 }
@@ -155,8 +157,8 @@ fn with_volume() -> ServiceSpec {
 
 fn with_port() -> ServiceSpec {
     let mut spec = replicated(1, "app");
-    let publish_mode = crate::model::PublishMode::Host;
-    spec.endpoint.ports.push(crate::model::PortConfig { target_port: 80, publish_mode, ..Default::default() });
+    let publish_mode = skep_cluster_model::PublishMode::Host;
+    spec.endpoint.ports.push(skep_cluster_model::PortConfig { target_port: 80, publish_mode, ..Default::default() });
     spec
 }
 
@@ -190,7 +192,7 @@ impl Swarm {
 
     /// The old tasks keep running.
     fn update(&mut self, failure_action: UpdateFailureAction, canary: u64, new_image: &'static str) {
-        let order = crate::model::UpdateOrder::StartFirst;
+        let order = skep_cluster_model::UpdateOrder::StartFirst;
         let config = UpdateConfig { parallelism: 1, failure_action, canary, order, ..UpdateConfig::default() };
         self.world.set_fate("bad", Fate::FailsToStart);
         self.create(ServiceSpec { update: Some(config), ..replicated(2, "app") }, 10);

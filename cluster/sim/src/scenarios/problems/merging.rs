@@ -1,7 +1,9 @@
 //! One fault is one problem, and a derived problem names its origin.
 
+use skep_cluster_manager::status::problems::merge_for_alerts;
+use skep_cluster_model::report_limits::bounded;
+
 use super::*;
-use crate::node_reports::bounded;
 
 fn merged(swarm: &Swarm) -> Vec<Problem> {
     merge(swarm.evaluate().problems)
@@ -55,7 +57,9 @@ fn crash_every_five_minutes_is_a_crash_loop() {
 #[test]
 fn failing_routes_of_one_service_are_one_problem() {
     let mut swarm = Swarm::new();
-    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    swarm.change_cluster(|it| {
+        it.spec.proxy = Some(skep_cluster_model::ProxySpec { enabled: true, ..Default::default() })
+    });
     let routes = ["a", "b"].map(|host| format!("host={host}.test,target=80,tls=off")).into();
     swarm.create(ServiceSpec { routes, ..replicated(1, "app") }, 10);
     ["a.test", "b.test"].into_iter().for_each(|route| swarm.fail_requests("b", route));
@@ -80,7 +84,9 @@ fn kill_that_outlasts_an_outage_continues_its_alert() {
 /// A swarm whose service "web" has one task and the route a.test. Also returns the task's node and another one.
 fn with_route() -> (Swarm, String, &'static str) {
     let mut swarm = Swarm::new();
-    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    swarm.change_cluster(|it| {
+        it.spec.proxy = Some(skep_cluster_model::ProxySpec { enabled: true, ..Default::default() })
+    });
     swarm.create(ServiceSpec { routes: vec!["host=a.test,target=80,tls=off".into()], ..replicated(1, "app") }, 10);
     let home = swarm.world.up("web")[0].node_id.to_string();
     let other = if home == "a" { "b" } else { "a" };

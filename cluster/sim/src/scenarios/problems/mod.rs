@@ -7,17 +7,22 @@ mod services;
 
 use std::sync::Arc;
 
-use super::managers::ManagerReport;
-use super::*;
-use crate::api::{FilesystemUsage, NodeHealth, Problem, ProblemSettings, RouteRequests};
-use crate::api::{NodeFinding, NodeFindings};
-use crate::model::{
+use skep_cluster_api::{
+    FilesystemUsage, NodeFinding, NodeFindings, NodeHealth, Problem, ProblemSettings, RouteRequests,
+};
+use skep_cluster_manager::routes::RouteResolver;
+use skep_cluster_manager::status::node_reports::NodeReport;
+use skep_cluster_manager::status::problems::managers::ManagerReport;
+use skep_cluster_manager::status::problems::{Evaluation, Reports, evaluate, merge};
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::testing::{Fate, image, replicated};
+use skep_cluster_model::{
     Cluster, ContainerStatus, Mode, Overlap, ReplicatedJob, RestartCondition, RestartPolicy, Schedule, ServiceSpec,
     TaskState,
 };
-use crate::routes::RouteResolver;
-use crate::sim::{Fate, SECOND, World, image, replicated};
-use crate::store::update;
+use skep_cluster_store::update;
+
+use crate::{SECOND, World};
 
 const DAY: i64 = 86_400 * SECOND;
 
@@ -30,7 +35,7 @@ struct Swarm {
 impl Swarm {
     fn new() -> Self {
         let mut swarm = Self { world: World::new(0, 1), reports: Reports::default() };
-        swarm.change_cluster(|cluster| cluster.level = crate::version::LEVEL);
+        swarm.change_cluster(|cluster| cluster.level = skep_cluster_model::version::LEVEL);
         ["a", "b", "c"].into_iter().for_each(|id| swarm.world.add_node(id));
         swarm.world.set_fate("bad", Fate::Fails);
         swarm.world.set_fate("done", Fate::Completes);
@@ -172,7 +177,7 @@ fn missing_node_report_leaves_problem_state_unknown() {
     assert_eq!(outcome(&swarm), (true, 1, true), "a new leader");
     swarm.world.cut("b");
     assert_eq!(outcome(&swarm), (true, 0, false));
-    swarm.world.change_node("b", |node| node.set_condition(crate::model::NodeCondition::Left, "gone"));
+    swarm.world.change_node("b", |node| node.set_condition(skep_cluster_model::NodeCondition::Left, "gone"));
     assert_eq!((outcome(&swarm), swarm.listed()), ((false, 0, false), String::new()));
 }
 
@@ -209,8 +214,8 @@ fn hostile_node_report_yields_short_printable_problem_text() {
 
 #[test]
 fn manual_and_prometheus_rules_list_every_problem_kind_with_delay() {
-    let page = include_str!("../../../../docs/reference/problems.md");
-    let rules = include_str!("../../../../docs/reference/prometheus-rules.yml");
+    let page = include_str!("../../../../../docs/reference/problems.md");
+    let rules = include_str!("../../../../../docs/reference/prometheus-rules.yml");
     for kind in Kind::ALL {
         let delay = format!("{}m", kind.default_delay_ns() / SECOND / 60);
         assert!(page.contains(&format!("| `{kind}` | {delay} |")), "{kind}");

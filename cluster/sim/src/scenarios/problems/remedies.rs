@@ -1,9 +1,10 @@
 //! A problem has one remedy, which never brings back a bad version.
 
+use skep_cluster_api::{Release, ReleaseAction, ReleaseOptions, ReleaseService, ReleaseState};
+use skep_cluster_model::NodeAvailability;
+use skep_cluster_store::releases::{STACK_LABEL, release_key};
+
 use super::*;
-use crate::api::{Release, ReleaseAction, ReleaseOptions, ReleaseService, ReleaseState};
-use crate::model::NodeAvailability;
-use crate::store::releases::{STACK_LABEL, release_key};
 
 fn in_shop(mut spec: ServiceSpec) -> ServiceSpec {
     spec.annotations.labels.insert(STACK_LABEL.into(), "shop".into());
@@ -51,10 +52,12 @@ fn remedy_for_a_service_of_a_stack_names_a_good_release() {
 #[test]
 fn database_that_is_down_explains_the_failing_requests_of_its_stack() {
     let mut swarm = Swarm::new();
-    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    swarm.change_cluster(|it| {
+        it.spec.proxy = Some(skep_cluster_model::ProxySpec { enabled: true, ..Default::default() })
+    });
     let mut database = in_shop(replicated(1, "bad"));
     database.annotations.name = "db".into();
-    let mount = crate::model::Mount { source: "data".into(), target: "/data".into(), ..Default::default() };
+    let mount = skep_cluster_model::Mount { source: "data".into(), target: "/data".into(), ..Default::default() };
     database.task.container.mounts.push(mount);
     swarm.world.add_service("db", database).unwrap();
     let routes = vec!["host=a.test,target=80,tls=off".into()];
@@ -74,7 +77,9 @@ fn release_that_has_run_for_long_is_not_blamed() {
 #[test]
 fn task_that_waits_for_a_drained_node_and_the_failures_in_its_stack_are_that_nodes_problem() {
     let mut swarm = Swarm::new();
-    swarm.change_cluster(|it| it.spec.proxy = Some(crate::model::ProxySpec { enabled: true, ..Default::default() }));
+    swarm.change_cluster(|it| {
+        it.spec.proxy = Some(skep_cluster_model::ProxySpec { enabled: true, ..Default::default() })
+    });
     let mut database = in_shop(placed(replicated(1, "app"), "b"));
     database.annotations.name = "db".into();
     swarm.world.add_service("db", database).unwrap();

@@ -1,8 +1,9 @@
 //! Follows services second by second: normal work is never a problem, and a lasting fault never pauses.
 
+use skep_cluster_model::testing::scale;
+use skep_cluster_model::{Dependency, DependencyCondition, NodeAvailability, UpdateConfig, UpdateOrder};
+
 use super::*;
-use crate::model::{Dependency, DependencyCondition, NodeAvailability, UpdateConfig, UpdateOrder};
-use crate::sim::scale;
 
 #[test]
 fn service_start_update_rollback_and_drain_report_no_problem() {
@@ -158,9 +159,13 @@ fn deploy_and_status_agree_at_every_moment_on_whether_tasks_keep_failing() {
         }
         swarm.run(1);
         let view = &swarm.world.view;
-        let verdict =
-            crate::releases::verdict::check_service(view, &view.services()["web"], u64::MAX, swarm.world.now_ns());
-        let is_stalled = verdict.check.outcome() == crate::api::ServiceOutcome::Stalled;
+        let verdict = skep_cluster_manager::releases::verdict::check_service(
+            view,
+            &view.services()["web"],
+            u64::MAX,
+            swarm.world.now_ns(),
+        );
+        let is_stalled = verdict.check.outcome() == skep_cluster_api::ServiceOutcome::Stalled;
         assert_eq!(is_stalled, swarm.listed().contains("crash-loop"), "after {second} s");
         answers.push(is_stalled);
     }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder};
-use crate::sim::{SECOND, World, replicated};
-use crate::store::releases::STACK_LABEL;
+use skep_cluster_model::testing::replicated;
+use skep_cluster_model::{ServiceSpec, UpdateConfig, UpdateFailureAction, UpdateOrder};
+use skep_cluster_store::releases::STACK_LABEL;
+
+use crate::{SECOND, World};
 
 pub(super) const PATHS: [&str; 2] = ["/", "/admin"];
 /// What may come before the stack's name in its host name.

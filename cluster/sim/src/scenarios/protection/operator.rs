@@ -3,23 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::FutureExt;
+use skep_cluster_api::release_control_server::ReleaseControl;
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
+    AcceptRouteRequest, CreateServiceRequest, ReleaseOptions, ReleaseState, StartReleaseRequest, Trial,
+    UpdateServiceRequest, routes_server,
+};
+use skep_cluster_manager::releases::driver::ReleaseDriver;
+use skep_cluster_manager::routes::{RouteResolver, protection};
+use skep_cluster_model::testing::Fate;
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Cluster, ProxySpec, Service};
+use skep_cluster_store::{Store, update};
 use skep_routes::{HostMatch, Schemes};
 use tonic::Request;
 
 use super::file::{File, HOST_PREFIXES, PATHS, Routes, pick};
 use super::requests::{Outcome, send};
-use crate::api::release_control_server::ReleaseControl;
-use crate::api::trial::Change;
-use crate::api::{AcceptRouteRequest, routes_server};
-use crate::api::{
-    CreateServiceRequest, ReleaseOptions, ReleaseState, StartReleaseRequest, Trial, UpdateServiceRequest,
-};
-use crate::control::ReleaseDriver;
-use crate::model::{Cluster, ProxySpec, Service};
-use crate::routes::{RouteResolver, protection};
-use crate::sim::{Fate, SECOND, World};
-use crate::store::{Store, update};
-use crate::version::LEVEL;
+use crate::{SECOND, World};
 
 const STACKS: [&str; 2] = ["prod", "staging"];
 
@@ -146,7 +147,7 @@ impl Operator {
     pub(super) fn step(&mut self) -> Result<(), String> {
         let stack = pick(&self.world, &STACKS);
         let web = self.service(stack, "web");
-        let is_idle = !crate::store::releases::is_active(self.world.view.latest_release(stack).unwrap());
+        let is_idle = !skep_cluster_store::releases::is_active(self.world.view.latest_release(stack).unwrap());
         let choice = self.world.below(12);
         self.may_share_login.extend(Vec::from_iter(
             STACKS.into_iter().filter(|it| self.service(it, "auth").is_none() && (*it == stack || choice == 9)),
@@ -205,7 +206,7 @@ impl Operator {
     }
 
     fn send_requests(&self) -> Result<(), String> {
-        let mut view = crate::store::View::clone(&self.world.view);
+        let mut view = skep_cluster_store::View::clone(&self.world.view);
         if !self.is_remembered {
             view.apply_speculatively(&view.put_route_memories(&BTreeMap::new()), 0);
         }

@@ -1,9 +1,8 @@
 //! A stranger's requests, routed by the table and the backends that the proxies get. It shares no code with the comparison of tables.
 
+use skep_cluster_manager::routes::serving_port;
+use skep_cluster_store::View;
 use skep_routes::{HostMatch, Middleware, PathMatch, Resolved, Route, Schemes};
-
-use crate::routes::serving_port;
-use crate::store::View;
 
 /// What a request without credentials, from outside the allow lists, meets.
 pub(super) enum Outcome {

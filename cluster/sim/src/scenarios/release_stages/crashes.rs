@@ -1,5 +1,7 @@
 //! When a crash fails a release.
 
+use skep_cluster_model::testing::Fate;
+
 use super::*;
 
 fn atomic_site(file: &[(&str, ServiceSpec)]) -> Site {

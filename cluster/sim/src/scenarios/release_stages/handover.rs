@@ -1,7 +1,9 @@
 //! Tests of routes, ports and capacity that pass from one service to another.
 
+use skep_cluster_manager::routes::RouteResolver;
+use skep_cluster_model::testing::{published, replicated};
+
 use super::*;
-use crate::routes::RouteResolver;
 
 fn routed(image: &str, host: &str) -> ServiceSpec {
     ServiceSpec { routes: vec![format!("{host}:80")], ..one(image) }
@@ -73,7 +75,7 @@ fn release_delays_service_until_another_update_frees_its_port() {
 fn stack_deploy_removes_obsolete_service_first_if_new_service_needs_its_memory() {
     let mut large = replicated(2, "v1");
     large.task.resources.reservations.memory_bytes =
-        crate::sim::machine::description("").resources.unwrap().memory_bytes;
+        skep_cluster_model::testing::machine::description("").resources.unwrap().memory_bytes;
     let mut site = Site::with(&[("old", large.clone())]);
     assert_eq!(site.deploy(&[("new", large)]), ReleaseState::Succeeded);
 }
@@ -128,5 +130,5 @@ fn atomic_rollback_keeps_routes_added_by_service_update_and_drops_deployed_route
     assert_eq!((site.finish(), site.running("web")), (ReleaseState::RolledBack, vec!["v2"]));
     assert_eq!(site.service("web").unwrap().spec.routes, expected);
     let removed = site.release().services.iter().find(|entry| entry.name == "new").unwrap();
-    assert_eq!((removed.action(), removed.stage()), (crate::api::ReleaseAction::Create, ReleaseStage::Reverted));
+    assert_eq!((removed.action(), removed.stage()), (skep_cluster_api::ReleaseAction::Create, ReleaseStage::Reverted));
 }

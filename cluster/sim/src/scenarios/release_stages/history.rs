@@ -1,10 +1,11 @@
 //! Tests of what a stack's history keeps, and of its end.
 
 use base64::Engine;
+use skep_cluster_api::ReleaseData;
+use skep_cluster_manager::releases::history::{abort_saved_releases, read_data};
+use skep_cluster_model::testing::{image, replicated, scale};
 
 use super::*;
-use crate::api::ReleaseData;
-use crate::releases::history::{abort_saved_releases, read_data};
 
 #[test]
 fn failed_and_repeated_releases_do_not_evict_good_releases_from_history() {

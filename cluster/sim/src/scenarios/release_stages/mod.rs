@@ -7,24 +7,25 @@ mod needs;
 mod stages;
 
 use futures::FutureExt;
+use skep_cluster_api::release_control_server::ReleaseControl;
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
+    CreateBlobRequest, CreateServiceRequest, Release, ReleaseFailureKind, ReleaseOptions, ReleaseStage, ReleaseState,
+    RemoveServiceRequest, StartReleaseRequest, Trial, UpdateBlobRequest, UpdateServiceRequest,
+};
+use skep_cluster_manager::releases::driver::ReleaseDriver;
+use skep_cluster_model::DependencyCondition::{Completed, Healthy};
+use skep_cluster_model::error::Error;
+use skep_cluster_model::testing::{Fate, replicated};
+use skep_cluster_model::version::LEVEL;
+use skep_cluster_model::{Annotations, BlobKind, BlobReference, Service, ServiceSpec};
+use skep_cluster_store::Store;
+use skep_cluster_store::releases::{STACK_LABEL, is_active};
 use tonic::Request;
 
 use super::admission::{cron, job, with_policy};
 use super::order::after;
-use super::*;
-use crate::api::release_control_server::ReleaseControl;
-use crate::api::trial::Change;
-use crate::api::{
-    CreateBlobRequest, CreateServiceRequest, Release, ReleaseFailureKind, ReleaseOptions, ReleaseStage, ReleaseState,
-    RemoveServiceRequest, StartReleaseRequest, Trial, UpdateBlobRequest, UpdateServiceRequest,
-};
-use crate::control::ReleaseDriver;
-use crate::error::Error;
-use crate::model::DependencyCondition::{Completed, Healthy};
-use crate::model::{Annotations, BlobKind, BlobReference, Service, ServiceSpec};
-use crate::store::Store;
-use crate::store::releases::{STACK_LABEL, is_active};
-use crate::version::LEVEL;
+use crate::*;
 
 const STACK: &str = "shop";
 

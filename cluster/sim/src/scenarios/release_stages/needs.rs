@@ -1,10 +1,11 @@
 //! Tests of the networks and configs that only a stored spec uses.
 
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{RemoveBlobRequest, RemoveNetworkRequest};
+use skep_cluster_manager::releases::verdict::check_service;
+use skep_cluster_model::NetworkAttachmentSpec;
+
 use super::*;
-use crate::api::control_server::Control;
-use crate::api::{RemoveBlobRequest, RemoveNetworkRequest};
-use crate::model::NetworkAttachmentSpec;
-use crate::releases::verdict::check_service;
 
 fn site_with_resources(file: &[(&str, ServiceSpec)]) -> Site {
     let mut site = Site::new();

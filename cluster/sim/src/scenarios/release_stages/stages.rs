@@ -1,11 +1,12 @@
 //! Tests of conditions, time limits, changes by hand and atomic rollbacks.
 
+use skep_cluster_api::{CreateNetworkRequest, NetworkSpec};
+use skep_cluster_manager::control::REQUEST_METADATA;
+use skep_cluster_model::testing::{Fate, image, on_network, replicated, scale};
+use skep_cluster_model::{Mode, ReplicatedJob, TaskId, UpdateConfig, UpdateFailureAction, UpdateOrder};
 use skep_common::ErrorKind;
 
 use super::*;
-use crate::api::{CreateNetworkRequest, NetworkSpec};
-use crate::control::REQUEST_METADATA;
-use crate::model::{Mode, ReplicatedJob, TaskId, UpdateConfig, UpdateFailureAction, UpdateOrder};
 
 #[test]
 fn starting_a_stack_deploy_is_atomic_and_idempotent() {
@@ -268,7 +269,7 @@ fn config_that_tasks_get_in_place_waits_for_the_migration() {
 fn release_fails_if_a_paused_node_keeps_a_task_at_the_old_version() {
     let global = |image| ServiceSpec { mode: Mode::Global, ..one(image) };
     let mut site = Site::with(&[("web", global("v1"))]);
-    site.world.set_availability("node1", crate::model::NodeAvailability::Pause).unwrap();
+    site.world.set_availability("node1", skep_cluster_model::NodeAvailability::Pause).unwrap();
     assert_eq!(site.deploy(&[("web", global("v2"))]), ReleaseState::Failed);
     let message = &site.release().services[0].message;
     assert!(message.contains("keeps its old version, because node1 takes no new tasks"), "{message}");
@@ -296,7 +297,9 @@ fn new_deploy_waits_for_a_running_migration_without_a_stall() {
     site.start(&shop("m2", one("v3"))).unwrap();
     site.ticks(60);
     assert_eq!((site.running("migrate"), site.running("app")), (vec!["slow"], vec!["v1"]));
-    let problems = crate::problems::evaluate(&site.world.view, &Default::default(), site.world.now_ns()).problems;
+    let problems =
+        skep_cluster_manager::status::problems::evaluate(&site.world.view, &Default::default(), site.world.now_ns())
+            .problems;
     assert!(problems.iter().all(|it| it.kind != "update-waiting"), "{problems:?}");
     complete(&site, &task);
     assert_eq!((site.finish(), site.running("app")), (ReleaseState::Succeeded, vec!["v3"]));
@@ -345,8 +348,9 @@ fn timeout_leaves_the_migration_of_an_earlier_release_running() {
 fn renamed_migration_waits_for_the_run_that_has_its_mount() {
     let file = |name, image| {
         let mut job = shop(image, one("v1")).into_iter().find(|(name, _)| *name == "migrate").unwrap().1;
-        let bind = crate::api::MountType::Bind.into();
-        let mount = crate::api::Mount { r#type: bind, source: "/m".into(), target: "/m".into(), ..Default::default() };
+        let bind = skep_cluster_api::MountType::Bind.into();
+        let mount =
+            skep_cluster_api::Mount { r#type: bind, source: "/m".into(), target: "/m".into(), ..Default::default() };
         job.task.container.mounts.push(mount);
         [(name, job)]
     };

@@ -12,10 +12,11 @@ mod stack;
 
 use std::ops::Range;
 
+use skep_cluster_api::ReleaseState;
+use skep_cluster_model::version::LEVEL;
+
 use self::scenario::{Method, Scenario};
 use self::stack::{FAILURES, SERVICES};
-use crate::api::ReleaseState;
-use crate::version::LEVEL;
 
 const DEFAULT_SEEDS: u64 = 8;
 /// Histories in which a secret update, a restore or a second deploy meets a release that fails.

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_cluster_model::testing::{Container, Fate};
+
 use super::stack::{File, SECRET, SERVICES, dependency_of, good_fate, is_job};
-use crate::sim::{Container, Fate, World};
+use crate::World;
 
 /// How long a service may be down after the last fault: a restart delay, and the steps of a few tasks.
 const DOWN_SECONDS_MAX: usize = 30;

@@ -3,22 +3,24 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::release_control_server::ReleaseControl;
+use skep_cluster_api::trial::Change;
+use skep_cluster_api::{
+    Admission, CreateBlobRequest, CreateServiceRequest, Release, ReleaseOptions, ReleaseStage, ReleaseState,
+    RemoveServiceRequest, StartReleaseRequest, Trial, UpdateBlobRequest, UpdateServiceRequest,
+};
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::releases::driver::ReleaseDriver;
+use skep_cluster_model::testing::{Fate, scale};
+use skep_cluster_model::{Annotations, BlobKind, Mode, NodeAvailability, Phase, Service, ServiceSpec};
+use skep_cluster_store::Store;
+use skep_cluster_store::releases::STACK_LABEL;
 use tonic::Request;
 
 use super::oracle::{Oracle, Serving};
 use super::stack::{CONFIG, FAILURES, File, SECRET, SERVICES, STACK, good_fate, random_spec};
-use crate::api::control_server::Control;
-use crate::api::release_control_server::ReleaseControl;
-use crate::api::trial::Change;
-use crate::api::{
-    Admission, CreateBlobRequest, CreateServiceRequest, Release, ReleaseOptions, ReleaseStage, ReleaseState,
-    RemoveServiceRequest, StartReleaseRequest, Trial, UpdateBlobRequest, UpdateServiceRequest,
-};
-use crate::control::{ControlService, ReleaseDriver};
-use crate::model::{Annotations, BlobKind, Mode, NodeAvailability, Phase, Service, ServiceSpec};
-use crate::sim::{Fate, SECOND, World, scale};
-use crate::store::Store;
-use crate::store::releases::STACK_LABEL;
+use crate::{SECOND, World};
 
 /// Faults spare the third node.
 const FAULTY_NODES: [&str; 2] = ["node0", "node1"];

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::{BlobReference, DependencyCondition, Mode, ServiceSpec, UpdateFailureAction, UpdateOrder};
-use crate::sim::admission::{cron, job, with_policy};
-use crate::sim::order::after;
-use crate::sim::{Fate, SECOND, World, replicated};
+use skep_cluster_model::testing::{Fate, replicated};
+use skep_cluster_model::{BlobReference, DependencyCondition, Mode, ServiceSpec, UpdateFailureAction, UpdateOrder};
+
+use crate::scenarios::admission::{cron, job, with_policy};
+use crate::scenarios::order::after;
+use crate::{SECOND, World};
 
 pub(super) const STACK: &str = "shop";
 /// The API's running tasks get it in place. Its content is the name of the file's image for the API.

@@ -1,12 +1,12 @@
 //! Simulation tests of checks, prunes and verifications.
 
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::*;
+use skep_cluster_model::ServiceSpec;
 use tonic::Request;
 
 use super::fixture::*;
-use crate::api::backup_control_server::BackupControl;
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::*;
-use crate::model::ServiceSpec;
 
 #[test]
 fn backup_check_marks_backup_with_corrupt_snapshot_failed_until_next_success() {

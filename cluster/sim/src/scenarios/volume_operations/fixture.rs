@@ -5,21 +5,21 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use futures::FutureExt;
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::*;
+use skep_cluster_manager::control::ControlService;
+use skep_cluster_manager::volumes::backup_health;
+use skep_cluster_manager::volumes::driver::StepTransport;
+use skep_cluster_manager::volumes::steps::{build_step, pending_jobs};
+use skep_cluster_model::catalog::{self, BackupRequest, Snapshot};
+use skep_cluster_model::{Cluster, ServiceSpec};
+use skep_cluster_store::{Store, update};
 use tonic::{Request, Response, Status};
 
-use crate::api::backup_control_server::BackupControl;
-use crate::api::control_server::Control;
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::*;
-use crate::catalog::{self, BackupRequest, Snapshot};
-use crate::control::ControlService;
-use crate::model::{Cluster, ServiceSpec};
-use crate::sim::volumes::separate;
-use crate::sim::{SECOND, World};
-use crate::store::{Store, update};
-use crate::volumes::backup_health;
-use crate::volumes::driver::StepTransport;
-use crate::volumes::steps::{build_step, pending_jobs};
+use crate::scenarios::volumes::separate;
+use crate::{SECOND, World};
 
 pub(super) const TARGET: &str = "offsite";
 pub(super) const HOUR: i64 = 3600 * SECOND;

@@ -9,19 +9,20 @@ mod schedules;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::FutureExt;
-use tonic::{Request, Status};
-
-use super::volumes::stateful;
-use super::*;
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::{
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::{
     BackupConsistency, BackupPolicy, OperationRequest, StartOperationRequest, VolumeAction, VolumeOperation,
     VolumeOperationKind, VolumePhase, VolumeStepResult,
 };
-use crate::model::{NodeAvailability, ServiceSpec};
-use crate::volumes::distrust_saved_volumes;
-use crate::volumes::probes::record_finding;
-use crate::volumes::steps::{Job, pending_jobs};
+use skep_cluster_manager::volumes::distrust_saved_volumes;
+use skep_cluster_manager::volumes::probes::record_finding;
+use skep_cluster_manager::volumes::steps::{Job, pending_jobs};
+use skep_cluster_model::testing::{Fate, Machine, scale};
+use skep_cluster_model::{NodeAvailability, ServiceSpec};
+use tonic::{Request, Status};
+
+use super::volumes::stateful;
+use crate::*;
 
 /// A volume's content: the number of transactions in it.
 type Data = u64;
@@ -153,9 +154,9 @@ impl Swarm {
         };
         if kind == VolumeOperationKind::Restore {
             let request =
-                Request::new(crate::api::StartRestoreRequest { restore: Some(request), ..Default::default() });
+                Request::new(skep_cluster_api::StartRestoreRequest { restore: Some(request), ..Default::default() });
             return self.world.call_control(|control| {
-                crate::api::backup_control_server::BackupControl::start_restore(control, request).now_or_never()
+                skep_cluster_api::backup_control_server::BackupControl::start_restore(control, request).now_or_never()
             });
         }
         self.world.call_control(|control| VolumeControl::start_operation(control, Request::new(request)).now_or_never())
@@ -341,12 +342,14 @@ fn task_stays_pending_after_swarm_restore_until_its_volume_is_confirmed_to_exist
     let errors = Vec::from_iter(swarm.world.view.unassigned_tasks().map(|task| &task.status.err));
     assert!(errors.iter().any(|it| it.contains("volume data was not found")), "{errors:?}");
     let copy = swarm.world.view.volume_copy("data", &home).unwrap().clone();
-    let finding =
-        |problem: crate::api::DataProblem| crate::api::DataFinding { identity: None, problem: problem.into() };
-    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(crate::api::DataProblem::Missing)));
+    let finding = |problem: skep_cluster_api::DataProblem| skep_cluster_api::DataFinding {
+        identity: None,
+        problem: problem.into(),
+    };
+    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(skep_cluster_api::DataProblem::Missing)));
     swarm.ticks(5);
     assert!(swarm.world.running().is_empty());
-    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(crate::api::DataProblem::None)));
+    swarm.world.apply(record_finding(&swarm.world.view, &copy, &finding(skep_cluster_api::DataProblem::None)));
     swarm.assert_settled();
 }
 

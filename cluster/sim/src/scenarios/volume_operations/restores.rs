@@ -1,15 +1,15 @@
 //! Simulation tests of restores and of restored swarms.
 
+use skep_cluster_api::VolumeOperationKind::{Move, Prune, SwarmBackup};
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::*;
+use skep_cluster_manager::volumes::distrust_saved_volumes;
+use skep_cluster_manager::volumes::steps::build_step;
+use skep_cluster_model::catalog::Snapshot;
 use tonic::Request;
 
 use super::fixture::*;
-use crate::api::VolumeOperationKind::{Move, Prune, SwarmBackup};
-use crate::api::backup_control_server::BackupControl;
-use crate::api::*;
-use crate::catalog::Snapshot;
-use crate::sim::SECOND;
-use crate::volumes::distrust_saved_volumes;
-use crate::volumes::steps::build_step;
+use crate::SECOND;
 
 fn snapshot_ids(plan: &StartRestoreResponse) -> Vec<&str> {
     plan.items.iter().flat_map(|item| &item.snapshot).map(|entry| entry.id.as_str()).collect()

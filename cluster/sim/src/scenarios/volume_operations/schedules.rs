@@ -1,10 +1,11 @@
 //! Simulation tests of backup schedules: their volumes, timing and status reports.
 
+use skep_cluster_api::VolumeOperationKind::Move;
+use skep_cluster_api::*;
+use skep_cluster_store::{create, update};
+
 use super::fixture::*;
-use crate::api::VolumeOperationKind::Move;
-use crate::api::*;
-use crate::sim::SECOND;
-use crate::store::{create, update};
+use crate::SECOND;
 
 #[test]
 fn backup_status_is_tracked_per_node_when_two_volumes_share_a_replica_number() {
@@ -192,7 +193,7 @@ fn backup_of_a_service_without_replicas_runs_no_hooks() {
     (spec.backups[0].pre_hook, spec.backups[0].post_hook) = (vec!["dump".into()], vec!["clean".into()]);
     let mut site = Site::new(spec);
     for (replicas, hooks) in [(1, 2), (0, 0)] {
-        site.world.update_service("s", |spec| spec.mode = crate::model::Mode::Replicated(replicas)).unwrap();
+        site.world.update_service("s", |spec| spec.mode = skep_cluster_model::Mode::Replicated(replicas)).unwrap();
         site.run_after(0);
         assert_eq!(site.back_up_by_hand().unwrap().phase(), VolumePhase::Complete);
         let sent = site.backups().pop().unwrap().backup.clone().unwrap();

@@ -13,7 +13,7 @@ use instant_acme::{
 };
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use skep_cluster::executor::{
+use skep_cluster_model::executor::{
     AccountBinding, AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge,
     OrderState, RenewalInfo,
 };

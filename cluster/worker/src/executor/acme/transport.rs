@@ -15,7 +15,7 @@ use hyper::header::{DATE, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT};
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustix::fs::{MemfdFlags, memfd_create};
-use skep_cluster::executor::{AcmeError, AcmeProblem, AcmeServer};
+use skep_cluster_model::executor::{AcmeError, AcmeProblem, AcmeServer};
 use skep_http::ClientSettings;
 
 use super::{BAD_NONCE, convert_problem, lock};

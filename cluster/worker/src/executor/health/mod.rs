@@ -14,11 +14,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join_all};
-use skep_base::error::chain_of;
-use skep_cluster::api::{FilesystemUsage, NodeHealth};
-use skep_cluster::executor::{ExecutorError, Finding};
-use skep_cluster::model::Task;
-use skep_cluster::problems::Kind;
+use skep_cluster_api::{FilesystemUsage, NodeHealth};
+use skep_cluster_model::Task;
+use skep_cluster_model::executor::{ExecutorError, Finding};
+use skep_cluster_model::problem_kind::Kind;
+use skep_common::error::chain_of;
 
 use self::requests::RequestTracker;
 use self::tunnels::{Replies, TunnelTracker};

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_cluster::executor::Finding;
-use skep_cluster::problems::Kind;
+use skep_cluster_model::executor::Finding;
+use skep_cluster_model::problem_kind::Kind;
 
 /// Reading a task's sockets can be slow, so a task that answers is read this rarely, without and with traffic.
 const IDLE_INTERVAL: Duration = Duration::from_secs(90);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use skep_cluster::api::RouteRequests;
+use skep_cluster_api::RouteRequests;
 use skep_proxy::Outcomes;
 
 /// The requests of this period are recent.

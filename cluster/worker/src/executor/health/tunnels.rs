@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_cluster::api::NodeHealth;
-use skep_cluster::executor::Finding;
-use skep_cluster::model::NodeId;
-use skep_cluster::problems::Kind;
+use skep_cluster_api::NodeHealth;
+use skep_cluster_model::NodeId;
+use skep_cluster_model::executor::Finding;
+use skep_cluster_model::problem_kind::Kind;
 use skep_net::TunnelState;
 
 /// How many nodes are pinged in one tunnel health check, in addition to those that failed their last ping.

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_cluster::executor::Finding;
-use skep_cluster::model::{PortProtocol, Task, TaskId};
-use skep_cluster::problems::Kind;
+use skep_cluster_model::executor::Finding;
+use skep_cluster_model::problem_kind::Kind;
+use skep_cluster_model::{PortProtocol, Task, TaskId};
 use skep_common::sockets::{accept_queues, segments_and_resets};
 use skep_runtime::config::MountType;
 use skep_runtime::state::HealthStatus;

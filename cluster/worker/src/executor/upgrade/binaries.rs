@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use sha2::{Digest, Sha256};
-use skep_base::error::{Error, Result, chain_of};
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::files;
 
 use super::program;

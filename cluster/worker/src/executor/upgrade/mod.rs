@@ -6,9 +6,6 @@ mod supervisor;
 mod trial;
 pub(crate) mod watchdog;
 
-pub(super) use self::binaries::finalize_hex_digest;
-pub(super) use self::supervisor::is_host_stopping;
-
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -21,19 +18,19 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use sha2::{Digest, Sha256};
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::api::BinaryStatus;
-use skep_cluster::executor::{ExecutorError, Rollback, Upgrader};
-use skep_cluster::node::Vitals;
-use skep_common::ErrorKind;
-use skep_common::{procfs, release};
+use skep_cluster_api::BinaryStatus;
+use skep_cluster_model::executor::{ExecutorError, Rollback, Upgrader};
+use skep_common::error::{Error, Result, chain_of};
+use skep_common::{ErrorKind, procfs, release};
 use skep_runtime::Roots;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
 use self::binaries::StagedFile;
+pub(super) use self::binaries::finalize_hex_digest;
 use self::supervisor::Supervisor;
+pub(super) use self::supervisor::is_host_stopping;
 use self::trial::{Trial, TrialStore};
 use super::run_on_blocking_pool;
 use crate::installation::{self, BINARY_BYTES_MAX};
@@ -87,10 +84,13 @@ impl AgentBinary {
         }
     }
 
-    /// If an upgrade has started this agent, cancels the pending rollback once the node is healthy.
-    pub fn confirm_upgrade(self: Arc<Self>, agent_health: Vitals) -> BoxFuture<'static, ()> {
+    /// If an upgrade has started this agent, cancels the pending rollback once `unready_reason` returns none.
+    pub fn confirm_upgrade(
+        self: Arc<Self>,
+        unready_reason: impl Fn() -> Option<String> + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.trials.clone().end_when_ready(agent_health).await;
+            self.trials.clone().end_when_ready(unready_reason).await;
         })
     }
 
@@ -205,7 +205,7 @@ pub fn check_installing_agent(name: &Path) -> Result<()> {
     let output = program::run(&agent, &["--version"], PROGRAM_TIMEOUT)?;
     let version = output.split_whitespace().nth(2).unwrap_or_default();
     if release::series(version) < release::series(release::PREVIOUS) {
-        return Err(skep_cluster::version::refusal("this node runs").into());
+        return Err(skep_cluster_model::version::refusal("this node runs").into());
     }
     Ok(())
 }

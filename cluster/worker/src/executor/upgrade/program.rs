@@ -10,7 +10,7 @@ use std::{io, thread};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use skep_base::error::{Error, Result};
+use skep_common::error::{Error, Result};
 use skep_common::human::ellipsis;
 
 use super::{MESSAGE_CHARS_MAX, failure};

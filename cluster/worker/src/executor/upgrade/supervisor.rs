@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
-use skep_base::error::{Error, Result};
+use skep_common::error::{Error, Result};
 use skep_common::files::{self, Durability};
 use skep_runtime::Roots;
 

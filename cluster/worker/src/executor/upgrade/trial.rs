@@ -9,9 +9,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use skep_base::blocking::run_blocking;
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::node::Vitals;
+use skep_common::blocking::try_blocking;
+use skep_common::error::{Error, Result, chain_of};
 use skep_common::files::{self, Durability, FileLock};
 use skep_common::procfs;
 use tokio::time::{Instant, sleep};
@@ -113,16 +112,16 @@ impl TrialStore {
     }
 
     /// Runs in the upgraded agent. Ends its trial period once the node works, so that the watchdog does not roll it back.
-    pub(super) async fn end_when_ready(self, health: Vitals) {
+    pub(super) async fn end_when_ready(self, unready_reason: impl Fn() -> Option<String>) {
         let (mut last_unready_at, mut last_logged_message) = (Instant::now(), String::new());
         while self.is_undecided() {
-            if let Some(reason) = health.unready_reason() {
+            if let Some(reason) = unready_reason() {
                 if reason != last_logged_message {
                     tracing::info!("the upgrade is not complete: {reason}");
                 }
                 (last_unready_at, last_logged_message) = (Instant::now(), reason);
             } else if last_unready_at.elapsed() >= SETTLE_TIME {
-                if let Err(error) = run_blocking(move || self.end()).await {
+                if let Err(error) = try_blocking(move || self.end()).await {
                     tracing::error!(error = chain_of(&error), "cannot record that the upgrade is complete");
                 }
                 return;

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use skep_base::error::{Error, Result};
+use skep_common::error::{Error, Result};
 use skep_common::files::{self, FileLock};
 use skep_common::human::ellipsis;
 use skep_common::procfs;

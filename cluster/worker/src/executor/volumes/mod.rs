@@ -19,9 +19,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use skep_base::error::{Error, chain_of};
-use skep_cluster::api::{CheckReport, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
-use skep_cluster::executor::{Duplex, ExecutorError, FoundVolume, ReportVolumesRequest, VolumeHost, VolumeSource};
+use skep_cluster_api::{CheckReport, VolumeAction, VolumeOperation, VolumeStep, VolumeStepResult};
+use skep_cluster_model::executor::{
+    Duplex, ExecutorError, FoundVolume, ReportVolumesRequest, VolumeHost, VolumeSource,
+};
+use skep_common::error::{Error, chain_of};
 use skep_runtime::OperationEnd;
 use skep_volumes::{Access, Pass, Progress};
 use tokio_util::sync::CancellationToken;

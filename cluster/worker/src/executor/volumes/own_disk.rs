@@ -5,9 +5,9 @@
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
-use skep_base::error::{Result, chain_of};
-use skep_cluster::executor::Finding;
-use skep_cluster::problems::Kind;
+use skep_cluster_model::executor::Finding;
+use skep_cluster_model::problem_kind::Kind;
+use skep_common::error::{Result, chain_of};
 use skep_common::files::{self, Durability};
 
 use crate::executor::upgrade::finalize_hex_digest;

@@ -4,15 +4,15 @@ use std::fs;
 use std::path::Path;
 
 use jiff::Timestamp;
-use skep_base::error::{Error, Result, chain_of};
-use skep_base::host::hostname;
-use skep_cluster::api::{
+use skep_cluster_api::{
     DataExpectation, DataFinding, DataProbeResult, DataProblem, DataRule, Storage, VolumeProbe, VolumeStep,
     VolumeStepResult,
 };
-use skep_cluster::data_guard::{self, LocalData};
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{Task, TaskCause, bound_device, is_directory};
+use skep_cluster_model::data_guard::{self, LocalData};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{Task, TaskCause, bound_device, is_directory};
+use skep_common::error::{Error, Result, chain_of};
+use skep_common::procfs::hostname;
 use skep_runtime::config::{ContainerConfig, MountType};
 use skep_runtime::{Runtime, Volume};
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use skep_base::error::Result;
-use skep_cluster::api::{DataIdentity, FoundMount, FoundVolume, ReportVolumesRequest, Storage};
-use skep_cluster::model::DATA_LABEL;
+use skep_cluster_api::{DataIdentity, FoundMount, FoundVolume, ReportVolumesRequest, Storage};
+use skep_cluster_model::DATA_LABEL;
+use skep_common::error::Result;
 use skep_runtime::Runtime;
 use skep_runtime::config::{MountType, TASK_LABEL};
 

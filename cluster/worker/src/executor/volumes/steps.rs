@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures::TryStreamExt;
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::api::{
-    self, BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OperationDetails, SaveSnapshotRequest, VolumePhase,
-    VolumeStepResult,
+use skep_cluster_api::{
+    self as api, BackupPolicy, BackupWriter, CatalogEntry, DataIdentity, OperationDetails, SaveSnapshotRequest,
+    VolumePhase, VolumeStepResult,
 };
-use skep_cluster::catalog::{BackupRequest, Selection, Snapshot};
-use skep_cluster::client::Client;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::{backup, node};
+use skep_cluster_model::catalog::{BackupRequest, Selection, Snapshot};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_store::backup;
+use skep_cluster_transport::client::{Client, socket_path};
+use skep_common::error::{Error, Result, chain_of};
 use skep_runtime::{OperationEnd, Runtime, VolumeOperation};
 use skep_volumes::{Access, Pass, Progress};
 use tokio::sync::OwnedMutexGuard;
@@ -182,13 +182,13 @@ impl Step {
     }
 
     async fn read_swarm_state(&self) -> Result<SwarmState> {
-        let client = Client::connect(&node::socket_path(&self.runtime.roots().run_root)).await?;
+        let client = Client::connect(&socket_path(&self.runtime.roots().run_root)).await?;
         let nodes = client.list_nodes(api::ListNodesRequest {}).await?.nodes.into_iter();
         let nodes = nodes.filter_map(|node| Some((node.description?.hostname, node.meta?.created_at_ns))).collect();
         let key = backup::new_key();
         let chunks = client.save_snapshot(SaveSnapshotRequest { key: key.clone() }).await?;
         let content = chunks.map_ok(|chunk| chunk.data).try_concat().await?;
-        skep_base::blocking::run_blocking(move || {
+        skep_common::blocking::try_blocking(move || {
             // Verify that the snapshot can be restored.
             backup::describe(&content, Some(&key))?;
             Ok(SwarmState { content, key, nodes })

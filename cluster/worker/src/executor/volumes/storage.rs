@@ -5,9 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use skep_base::error::Result;
-use skep_cluster::api::{DataIdentity, FoundVolume, Storage};
-use skep_cluster::model::bound_device;
+use skep_cluster_api::{DataIdentity, FoundVolume, Storage};
+use skep_cluster_model::bound_device;
+use skep_common::error::Result;
 use skep_common::files::{MountEntry, read_mount_table};
 use skep_runtime::Volume;
 

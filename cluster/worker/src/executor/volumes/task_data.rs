@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use skep_base::error::{Result, chain_of};
-use skep_base::host::hostname;
-use skep_cluster::api::{MountedData, Storage};
-use skep_cluster::data_guard::subject;
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{DATA_LABEL, DataLabel, Task};
+use skep_cluster_api::{MountedData, Storage};
+use skep_cluster_model::data_guard::subject;
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{DATA_LABEL, DataLabel, Task};
+use skep_common::error::{Result, chain_of};
 use skep_common::mount_point::normalised;
+use skep_common::procfs::hostname;
 use skep_runtime::Runtime;
 use skep_runtime::config::{ContainerConfig, ContainerRecord, MountType, NetworkMode, TASK_LABEL};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
-use skep_cluster::api::VolumeAction::{DeleteSource, Discard, Install, Lock, Probe, Receive, Release, Stage};
-use skep_cluster::api::VolumePhase::{self, Complete, Copying, Failed, Finalizing};
-use skep_cluster::api::{DataIdentity, OperationDetails};
+use skep_cluster_api::VolumeAction::{DeleteSource, Discard, Install, Lock, Probe, Receive, Release, Stage};
+use skep_cluster_api::VolumePhase::{Complete, Copying, Failed, Finalizing};
+use skep_cluster_api::{DataIdentity, OperationDetails, VolumePhase};
 use skep_image::PullOptions;
 use skep_runtime::{Roots, Runtime, Volumes};
 use tempfile::TempDir;

@@ -9,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Weak};
 
 use serde::{Deserialize, Serialize};
-use skep_base::error::{Error, Result, chain_of};
-use skep_cluster::api::{DataIdentity, VolumeOperation};
-use skep_cluster::catalog;
-use skep_cluster::executor::{Duplex, ExecutorError, VolumeSource};
+use skep_cluster_api::{DataIdentity, VolumeOperation};
+use skep_cluster_model::catalog;
+use skep_cluster_model::executor::{Duplex, ExecutorError, VolumeSource};
 use skep_common::ErrorKind;
+use skep_common::error::{Error, Result, chain_of};
 use skep_runtime::Volumes;
 use skep_volumes::{Pass, Progress, receive_tree, send_tree};
 use tokio::io::AsyncWriteExt;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use skep_base::host::hostname;
-use skep_cluster::api::{VolumeStep, VolumeStepResult};
-use skep_cluster::executor::ExecutorError;
-use skep_cluster::model::{Task, blob_references};
+use skep_cluster_api::{VolumeStep, VolumeStepResult};
+use skep_cluster_model::executor::ExecutorError;
+use skep_cluster_model::{Task, blob_references};
+use skep_common::procfs::hostname;
 
 use super::steps::{Step, to_entries_result};
 use crate::convert::task_to_container;

@@ -3,7 +3,7 @@
 //! The managers answer a repeated request with the existing lease, whatever address and aliases it asks for. Such a lease belongs either to
 //! the container's current endpoint, or to an earlier one whose disconnect could not reach the managers.
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     CreateAttachmentRequest, CreateAttachmentResponse, RemoveAttachmentRequest, UpdateAttachmentRequest,
 };
 use skep_runtime::Runtime;

@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_cluster::api::{Attachment, CreateAttachmentRequest, UpdateAttachmentRequest};
+use skep_cluster_api::{Attachment, CreateAttachmentRequest, UpdateAttachmentRequest};
+use skep_common::blocking::try_blocking;
 use skep_common::names::short_id;
 use skep_net::NetworkId;
 use skep_runtime::Runtime;
@@ -24,10 +25,9 @@ use super::{
     wait_for_overlay,
 };
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::streams;
+use crate::host::streams;
 
 /// How often all leases are scanned. A lease younger than this may belong to a container that is being created or about to start.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -95,7 +95,7 @@ pub(crate) async fn run_lease_reconciler(engine: Engine, runtime: Runtime, conta
 /// Streams future changes to all containers except those of swarm tasks.
 async fn watch_container_changes(runtime: &Runtime) -> BoxStream<'static, ContainerChange> {
     let runtime = runtime.clone();
-    let events = match run_blocking(move || Ok(runtime.journal().read(None, None)?)).await {
+    let events = match try_blocking(move || Ok(runtime.journal().read(None, None)?)).await {
         Ok(reader) => streams::events(reader),
         Err(error) => {
             tracing::warn!(
@@ -125,7 +125,7 @@ async fn reconcile_leases(
     reported_updates: &mut BTreeMap<Lease, AttachmentUpdate>,
 ) -> Result<()> {
     let (marker_dir, scan_runtime, container) = (leases_directory(engine), runtime.clone(), container_filter.clone());
-    let lease_states = run_blocking(move || Ok(scan_leases(&marker_dir, &scan_runtime, container.as_deref()))).await?;
+    let lease_states = try_blocking(move || Ok(scan_leases(&marker_dir, &scan_runtime, container.as_deref()))).await?;
     reported_updates.retain(|lease, _| {
         lease_states.contains_key(lease)
             || container_filter.as_ref().is_some_and(|container_filter| *container_filter != lease.container)
@@ -195,7 +195,7 @@ async fn reacquire_lease(
     if address != previous_address {
         wait_for_overlay(runtime.net(), &container, &network, address, None, NETWORK_READY_TIMEOUT).await?;
         let runtime = runtime.clone();
-        run_blocking(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
+        try_blocking(move || Ok(runtime.change_address(&container, &network, address)?)).await?;
     }
     Ok(())
 }
@@ -211,7 +211,7 @@ pub(super) fn differs_from_attachment(update: &UpdateAttachmentRequest, attachme
 /// either the disconnect or this function always releases the new lease.
 async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -> Result<()> {
     let (runtime, Lease { container, network }) = (runtime.clone(), lease.clone());
-    let is_attached = run_blocking(move || match runtime.record(&container) {
+    let is_attached = try_blocking(move || match runtime.record(&container) {
         Ok((record, _)) => Ok(find_swarm_endpoint(&record, &network).is_some()),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
@@ -220,7 +220,7 @@ async fn release_if_detached(engine: &Engine, runtime: &Runtime, lease: Lease) -
         return Ok(());
     }
     let marker_path = lease.marker_path(engine);
-    run_blocking(move || std::fs::write(&marker_path, "").map_err(Error::file("write", &marker_path))).await?;
+    try_blocking(move || std::fs::write(&marker_path, "").map_err(Error::file("write", &marker_path))).await?;
     engine.try_release_leases(&[lease]).await
 }
 

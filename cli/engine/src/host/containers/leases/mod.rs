@@ -20,8 +20,8 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep_cluster::api::{CreateAttachmentRequest, CreateAttachmentResponse, NetworkSpec, RemoveAttachmentRequest};
-use skep_cluster::model::{VXLAN_OPTION, is_encrypted};
+use skep_cluster_api::{CreateAttachmentRequest, CreateAttachmentResponse, NetworkSpec, RemoveAttachmentRequest};
+use skep_cluster_model::{VXLAN_OPTION, is_encrypted};
 use skep_common::names::{random_id, short_id};
 use skep_net::{Net, NetworkId};
 use skep_runtime::Runtime;
@@ -32,7 +32,7 @@ pub(crate) use self::transfer::AddressTransfer;
 use crate::ErrorKind;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
-use crate::networks::ResolvedNetwork;
+use crate::host::networks::ResolvedNetwork;
 
 /// How long a network may take to be set up on this node.
 const NETWORK_READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ impl Engine {
         for (index, EndpointConfig { network: name, .. }) in config.endpoints.iter().enumerate() {
             match runtime.net().networks().get(name) {
                 Ok(network)
-                    if crate::networks::is_unambiguously_local(&network, name) && !network.is_swarms
+                    if crate::host::networks::is_unambiguously_local(&network, name) && !network.is_swarms
                         || !self.is_in_swarm() => {}
                 Ok(_) => endpoint_indexes.push(index),
                 Err(skep_net::Error::NetworkNotFound { .. } | skep_net::Error::NetworkAmbiguous { .. })

@@ -3,16 +3,16 @@
 //! The swarm leases an address to one container at a time, until that container leaves the network. So the replacement is created with
 //! any free address, and gets the static one once the old container has stopped.
 
+use skep_common::blocking::try_blocking;
 use skep_runtime::config::ContainerConfig;
 
 use super::{Lease, find_swarm_endpoint};
-use crate::blocking::run_blocking;
-use crate::containers::CreateContainer;
-use crate::containers::connect::PendingConnection;
 use crate::docker::create::EndpointSettings;
 use crate::docker::network::{ConnectRequest, DisconnectRequest};
 use crate::engine::Engine;
 use crate::error::{Result, chain_of};
+use crate::host::containers::CreateContainer;
+use crate::host::containers::connect::PendingConnection;
 
 /// An address that a new container is to take over.
 pub(crate) struct AddressTransfer {
@@ -83,7 +83,7 @@ impl Engine {
         let result = self.connect_network(network, &request).await;
         if result.is_err() {
             let engine = self.clone();
-            let runtime = run_blocking(move || engine.runtime()).await?;
+            let runtime = try_blocking(move || engine.runtime()).await?;
             if let Err(error) =
                 self.finish_connection(PendingConnection { runtime, container: old_container.clone() }).await
             {

@@ -14,7 +14,7 @@ use skep_common::input::{self, FILE_BYTES_MAX, NotText};
 use super::BuildHost;
 use super::git::{self, GitAccess};
 use crate::error::{Error, Result};
-use crate::images::{decompress_archive, require_complete_archive};
+use crate::host::images::{decompress_archive, require_complete_archive};
 
 const STDIN: &str = "-";
 const DEFAULT_NAMES: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
@@ -41,7 +41,7 @@ impl BuildHost<'_> {
             STDIN if file == Some(STDIN) => {
                 return Err(Error::bad_argument("can't use stdin for both build context and dockerfile"));
             }
-            STDIN => self.receive(require_complete_archive(&mut *input).map_err(Error::Pipe)?)?,
+            STDIN => self.receive(require_complete_archive(&mut *input).map_err(Error::pipe)?)?,
             location => {
                 let argument = self.request.build_argument("BUILDKIT_CONTEXT_KEEP_GIT_DIR");
                 self.fetch(location, matches!(argument, Some("1" | "true")))?
@@ -121,7 +121,7 @@ impl BuildHost<'_> {
 
     /// Reads an archive or a Dockerfile, as the first bytes tell.
     fn receive(&self, mut input: impl Read) -> Result<Received> {
-        let prefix = read_prefix(&mut input).map_err(Error::Pipe)?;
+        let prefix = read_prefix(&mut input).map_err(Error::pipe)?;
         let is_archive = is_plain_tar(&prefix) || Compression::detect(&prefix).is_some();
         let mut input = Cursor::new(prefix).chain(input);
         match is_archive {

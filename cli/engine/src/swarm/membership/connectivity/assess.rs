@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_cluster::api::{ProbeCallerResponse, ProbedNode};
+use skep_cluster_api::{ProbeCallerResponse, ProbedNode};
 use skep_net::{Finding, TunnelState};
 
 use super::{ConnectivityReport, data_path_address};

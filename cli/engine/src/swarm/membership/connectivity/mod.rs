@@ -7,13 +7,13 @@ mod assess;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use skep_cluster::api::{InfoRequest, LocalState, ProbeCallerRequest, ProbedNode};
-use skep_cluster::client::Client;
+use skep_cluster_api::{InfoRequest, LocalState, ProbeCallerRequest, ProbedNode};
+use skep_cluster_transport::client::Client;
+use skep_common::blocking::try_blocking;
 use skep_net::{Finding, MarkerListener, TunnelState};
 
 use self::assess::Observation;
 use crate::ErrorKind;
-use crate::blocking::run_blocking;
 use crate::client::Role;
 use crate::engine::Engine;
 use crate::error::{Error, Result, chain_of};
@@ -84,7 +84,7 @@ impl Engine {
         }
         let (mut report, engine) = (probe_results.assess(), self.clone());
         if !report.problems.is_empty() {
-            report.problems.extend(run_blocking(move || Ok(engine.diagnose_firewall())).await?);
+            report.problems.extend(try_blocking(move || Ok(engine.diagnose_firewall())).await?);
         }
         Ok(report)
     }
@@ -102,7 +102,7 @@ impl Engine {
             probe_response.leader.iter().chain(&probe_response.others).filter_map(data_path_address).collect();
         let engine = self.clone();
         let tunnel_states =
-            run_blocking(move || Ok(engine.runtime()?.net().probe_tunnels(&peer_addresses, timeout)?)).await;
+            try_blocking(move || Ok(engine.runtime()?.net().probe_tunnels(&peer_addresses, timeout)?)).await;
         Ok(Observation {
             tunnel_error: tunnel_states.as_ref().err().map(|error| chain_of(error)),
             tunnels: tunnel_states.unwrap_or_default(),
@@ -121,7 +121,7 @@ async fn receives_udp_from_leader(client: &Client, leader_address: Ipv4Addr) -> 
     let listener = MarkerListener::open(leader_address).ok()?;
     let datagram_marker = u64::from(std::process::id());
     let (receive_result, send_result) = tokio::join!(
-        run_blocking(move || Ok(listener.receives(datagram_marker, LONGEST_ATTEMPT))),
+        try_blocking(move || Ok(listener.receives(datagram_marker, LONGEST_ATTEMPT))),
         tokio::time::timeout(
             LONGEST_ATTEMPT,
             client.probe_connectivity(ProbeCallerRequest { timeout_ms: 0, marker: datagram_marker })

@@ -1,15 +1,15 @@
-//! `service run`: the client's side of a [one-off task](skep_cluster::one_off).
+//! `service run`: the client's side of a one-off task.
 
 mod spec;
 
 use std::time::{Duration, Instant};
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     CreateServiceRequest, GetServiceRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest,
     ListVolumesRequest,
 };
-use skep_cluster::model::{Node, Service, Task, TaskState};
-use skep_cluster::one_off::{LABEL, awaits_client};
+use skep_cluster_model::one_off::{LABEL, awaits_client};
+use skep_cluster_model::{Node, Service, Task, TaskState};
 
 use super::tunnels::TaskSession;
 use crate::ErrorKind;
@@ -90,7 +90,7 @@ impl Swarm {
     /// `report_progress` receives each reason for which the task cannot start yet.
     ///
     /// # Errors
-    /// [`Error::InTask`] if the command cannot be run. It also fails if the task failed before its command started, or did not start in
+    /// [`Error::exit_code`] is 126 or 127 if the command cannot be run. It also fails if the task failed before its command started, or did not start in
     /// time.
     pub async fn start_one_off_task(
         &self,

@@ -1,11 +1,11 @@
 //! Derives the job of a one-off task from a service. Pure.
 
-use skep_cluster::api::{self, MountType, RestartCondition, VolumeStatus, service_spec};
-use skep_cluster::model::{
+use skep_cluster_api::{self as api, MountType, RestartCondition, VolumeStatus, service_spec};
+use skep_cluster_model::one_off::LABEL;
+use skep_cluster_model::{
     Annotations, ContainerSpec, HealthCheck, Mount, Node, ReplicatedJob, Service, Task, TaskSpec, TaskState,
     UpdateState,
 };
-use skep_cluster::one_off::LABEL;
 use skep_common::names::random_id;
 use skep_worker::TemplateContext;
 
@@ -202,7 +202,7 @@ fn apply_options(container: &mut ContainerSpec, options: &OneOffOptions) -> Resu
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use skep_cluster::model::{NetworkAttachmentSpec, NodeDescription};
+    use skep_cluster_model::{NetworkAttachmentSpec, NodeDescription};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
-use skep_cluster::api::{CheckServicesRequest, GetReleaseRequest, Release, ServiceCheck};
+use skep_cluster_api::{CheckServicesRequest, GetReleaseRequest, Release, ServiceCheck};
 use skep_common::duration::nanoseconds;
 use tokio::time::timeout;
 
@@ -11,7 +11,7 @@ use crate::ErrorKind;
 use crate::client::Swarm;
 use crate::error::{Error, Result};
 use crate::reconnect::retry_request;
-use crate::services::logs::{ReadServiceLogs, ServiceLog};
+use crate::swarm::services::logs::{ReadServiceLogs, ServiceLog};
 
 /// The timeout for a request, including its retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
@@ -70,7 +70,7 @@ impl Swarm {
 
 async fn request_across_elections<T, F>(send_request: impl Fn() -> F) -> Result<T>
 where
-    F: Future<Output = std::result::Result<T, skep_cluster::Error>>,
+    F: Future<Output = std::result::Result<T, skep_cluster_model::error::Error>>,
 {
     let request_with_retries = async {
         match send_request().await {

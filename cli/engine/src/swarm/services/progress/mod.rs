@@ -1,6 +1,6 @@
 //! Tracks a service's convergence as a stream of progress events for a waiting client to display.
 //!
-//! Task states are evaluated with the same code that the managers use ([`skep_cluster::model`]). No I/O except in the methods of [`Swarm`].
+//! Task states are evaluated with the same code that the managers use ([`skep_cluster_model`]). No I/O except in the methods of [`Swarm`].
 
 mod checks;
 
@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use serde::{Deserialize, Serialize};
-pub use skep_cluster::api::{ServiceCheck, ServiceOutcome};
-use skep_cluster::api::{WatchServiceRequest, WatchServiceResponse};
-use skep_cluster::model::{Mode, Node, NodeId, Service, ServiceTasks, Task, TaskId, TaskSlot, TaskState, UpdateState};
-pub use skep_cluster::model::{PROGRESS_TIMEOUT_DEFAULT_NS, StallTimer};
+pub use skep_cluster_api::{ServiceCheck, ServiceOutcome};
+use skep_cluster_api::{WatchServiceRequest, WatchServiceResponse};
+use skep_cluster_model::{Mode, Node, NodeId, Service, ServiceTasks, Task, TaskId, TaskSlot, TaskState, UpdateState};
+pub use skep_cluster_model::{PROGRESS_TIMEOUT_DEFAULT_NS, StallTimer};
 use tokio::time::{Instant, Interval, interval};
 
 use crate::ErrorKind;

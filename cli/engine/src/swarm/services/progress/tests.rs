@@ -1,6 +1,6 @@
 //! Tests of the progress events for each state of a service.
 
-use skep_cluster::api::{
+use skep_cluster_api::{
     GlobalJob, JobStatus, ReplicatedJob, ReplicatedService, Service, ServiceSpec, Task, TaskSpec, TaskStatus,
     UpdateConfig, UpdateStatus, service_spec,
 };
@@ -72,8 +72,8 @@ fn service_progress_ends_when_exited_task_will_not_restart() {
     let end = |state: TaskState, err: &str| {
         let mut service = service(1);
         let spec = service.spec.as_mut().unwrap().task.as_mut().unwrap();
-        let condition = skep_cluster::api::RestartCondition::None.into();
-        spec.restart = Some(skep_cluster::api::RestartPolicy { condition, ..Default::default() });
+        let condition = skep_cluster_api::RestartCondition::None.into();
+        spec.restart = Some(skep_cluster_api::RestartPolicy { condition, ..Default::default() });
         let mut task = Task { spec: Some(spec.clone()), ..task(1, state, 7) };
         task.status.as_mut().unwrap().err = err.to_owned();
         if state != TaskState::Running {
@@ -253,7 +253,7 @@ async fn progress_stream_fails_when_manager_disconnects() {
 
 #[test]
 fn global_service_progress_fails_when_all_nodes_are_paused() {
-    use skep_cluster::api::{GlobalService, Node, NodeAvailability, NodeSpec};
+    use skep_cluster_api::{GlobalService, Node, NodeAvailability, NodeSpec};
     let end = |second: NodeAvailability| {
         let mut global = service(0);
         global.spec.get_or_insert_default().mode = Some(service_spec::Mode::Global(GlobalService::default()));

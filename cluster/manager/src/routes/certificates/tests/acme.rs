@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use skep_cluster_api::AcmeChallenge;
+use skep_cluster_model::executor::ChallengeKind::{Http, TlsAlpn};
+use skep_cluster_model::executor::{AcmeError, AcmeProblem, RenewalInfo};
+use skep_cluster_store::Store;
+
 use super::fake::problem;
 use super::{DAY, DIRECTORY, Fixture, HOST, HOUR, STAGING};
-use crate::api::AcmeChallenge;
-use crate::certificates::driver::CONCURRENT_JOBS;
-use crate::certificates::failure::Failure;
-use crate::certificates::plan::after;
-use crate::certificates::{entries, retry};
-use crate::executor::ChallengeKind::{Http, TlsAlpn};
-use crate::executor::{AcmeError, AcmeProblem, RenewalInfo};
-use crate::store::Store;
+use crate::routes::certificates::backoff::after;
+use crate::routes::certificates::driver::CONCURRENT_JOBS;
+use crate::routes::certificates::failure::Failure;
+use crate::routes::certificates::{entries, retry};
 
 #[tokio::test(start_paused = true)]
 async fn acme_issues_exactly_one_certificate_when_swarm_leader_dies_during_the_order() {

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::HOST;
-use crate::certificates::{parse_bundle, x509};
+use crate::routes::certificates::{parse_bundle, x509};
 
 /// A key, its certificate, and the issuer's.
 fn issue(host: &str) -> [String; 3] {

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_cluster_model::executor::AcmeError;
+use skep_cluster_model::testing::clock::VirtualClock;
 use skep_common::duration::SECOND_NS;
 use x509_parser::pem::parse_x509_pem;
 
 use super::fake::problem;
 use super::{DAY, Fixture, HOST, HOUR};
-use crate::certificates::{root_ca, x509};
-use crate::executor::AcmeError;
-use crate::sim::managers::VirtualClock;
+use crate::routes::certificates::{root_ca, x509};
 
 const YEAR_NS: i64 = 365 * DAY.cast_signed() * SECOND_NS;
 

@@ -1,10 +1,11 @@
 //! Changing the ACME directory, and changing back.
 
+use skep_cluster_api::route_keys_server::RouteKeys;
+use skep_cluster_store::Store;
+
 use super::rotation::{issued, list};
 use super::{DAY, DIRECTORY, Fixture, HOST, STAGING};
-use crate::api::route_keys_server::RouteKeys;
-use crate::certificates::spares;
-use crate::store::Store;
+use crate::routes::certificates::spares;
 
 const SECOND: &str = "https://second.invalid/directory";
 

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use skep_cluster_api::route_keys_server::RouteKeys;
+use skep_cluster_api::{DnsChallenge, DnsSolver, ListRouteKeysRequest, RouteKeyRequest};
+use skep_cluster_model::executor::{ChallengeKind, DnsClient, DnsTiming};
+use skep_cluster_store::Store;
 use tonic::Request;
 
 use super::rotation::{issued, list};
 use super::{DAY, DIRECTORY, Fixture, HOST, HOUR, STAGING};
-use crate::api::route_keys_server::RouteKeys;
-use crate::api::{DnsChallenge, DnsSolver, ListRouteKeysRequest, RouteKeyRequest};
-use crate::certificates::retry;
-use crate::executor::{ChallengeKind, DnsClient, DnsTiming};
-use crate::store::Store;
+use crate::routes::certificates::retry;
 
 const WILDCARD: &str = "*.example.com";
 const TOKEN: &str = "right";

@@ -9,19 +9,19 @@ use rcgen::CertificateSigningRequestParams;
 use ring::digest::{SHA256, digest};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_cluster_api::StoreAction;
+use skep_cluster_model::executor::{
+    AccountBinding, AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge,
+    OrderState, RenewalInfo,
+};
+use skep_cluster_store::{ProposeError, Store, View};
 use skep_routes::config::{Challenge, ChallengeResponse, Entry};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::Fixture;
 use super::dns::txt_name;
-use crate::api::StoreAction;
-use crate::certificates::{Proxies, entries, sha256_base64url, x509};
-use crate::executor::{
-    AccountBinding, AcmeAccount, AcmeClient, AcmeError, AcmeProblem, AcmeServer, ChallengeKind, OfferedChallenge,
-    OrderState, RenewalInfo,
-};
-use crate::store::{ProposeError, Store, View};
+use crate::routes::certificates::{Proxies, entries, sha256_base64url, x509};
 
 #[derive(Default)]
 pub(super) struct Server {

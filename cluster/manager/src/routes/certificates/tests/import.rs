@@ -4,18 +4,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, DnType, KeyPair};
+use skep_cluster_api::CertificateImport::{Imported, Refused, Skipped, Unchanged};
+use skep_cluster_api::route_keys_server::RouteKeys;
+use skep_cluster_api::{ImportCertificateRequest, ImportCertificateResponse, RouteKeyRequest};
+use skep_cluster_model::Service;
+use skep_cluster_model::env::{AgentEnv, SeededRng};
+use skep_cluster_store::{Store, update};
 use time::{Duration, OffsetDateTime};
 use tonic::{Request, Status};
 
 use super::rotation::{issued, list};
 use super::{DAY, Fixture, HOST};
-use crate::api::CertificateImport::{Imported, Refused, Skipped, Unchanged};
-use crate::api::route_keys_server::RouteKeys;
-use crate::api::{ImportCertificateRequest, ImportCertificateResponse, RouteKeyRequest};
-use crate::certificates::KeyRotation;
-use crate::env::{AgentEnv, SeededRng};
-use crate::model::Service;
-use crate::store::{Store, update};
+use crate::routes::certificates::KeyRotation;
 
 const WILDCARD: &str = "*.example.com";
 

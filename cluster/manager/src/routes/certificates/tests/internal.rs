@@ -1,8 +1,9 @@
 //! The internal CA.
 
+use skep_cluster_store::Store;
+
 use super::{DAY, Fixture, HOST};
-use crate::certificates::root_ca;
-use crate::store::Store;
+use crate::routes::certificates::root_ca;
 
 #[tokio::test(start_paused = true)]
 async fn internal_certificates_verify_against_the_root() {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use skep_cluster_model::executor::{AcmeError, AcmeProblem};
+
 use super::fake::problem;
 use super::{Fixture, HOST, HOUR};
-use crate::certificates::{parse_binding, retry};
-use crate::executor::{AcmeError, AcmeProblem};
+use crate::routes::certificates::{parse_binding, retry};
 
 const OTHER: &str = "other.example.com";
 

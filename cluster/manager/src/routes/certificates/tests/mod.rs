@@ -19,16 +19,17 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use skep_cluster_api::{ProxyOptions, ProxySpec, RouteAuthority, RouteCertificate};
+use skep_cluster_model::env::{AgentEnv, Clock, SeededRng};
+use skep_cluster_model::testing::clock::VirtualClock;
+use skep_cluster_model::{Blob, BlobKind, BlobVersion, Cluster, Service};
+use skep_cluster_store::testing::MemoryStore;
+use skep_cluster_store::{Store, create, update};
 use skep_routes::Tls;
 use tokio_util::sync::CancellationToken;
 
 use self::fake::Server;
 use super::{driver, parse_bundle, run, status, warnings, x509};
-use crate::api::{ProxyOptions, ProxySpec, RouteAuthority, RouteCertificate};
-use crate::env::{AgentEnv, Clock, SeededRng};
-use crate::model::{Blob, BlobKind, BlobVersion, Cluster, Service};
-use crate::sim::managers::VirtualClock;
-use crate::store::{MemoryStore, Store, create, update};
 
 const HOST: &str = "shop.example.com";
 const DIRECTORY: &str = "https://acme.invalid/directory";

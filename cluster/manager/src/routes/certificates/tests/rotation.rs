@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use skep_cluster_api::route_keys_server::RouteKeys;
+use skep_cluster_api::{
+    DeactivateAcmeAccountRequest, ListRouteKeysRequest, ListRouteKeysResponse, RotateRouteCaRequest, RouteKeyRequest,
+};
+use skep_cluster_model::env::{AgentEnv, SeededRng};
+use skep_cluster_model::executor::{AcmeError, ChallengeKind};
 use tonic::Request;
 
 use super::{Fixture, HOST, HOUR};
-use crate::api::route_keys_server::RouteKeys;
-use crate::api::{
-    DeactivateAcmeAccountRequest, ListRouteKeysRequest, ListRouteKeysResponse, RotateRouteCaRequest, RouteKeyRequest,
-};
-use crate::certificates::{KeyRotation, root_ca};
-use crate::env::{AgentEnv, SeededRng};
-use crate::executor::{AcmeError, ChallengeKind};
+use crate::routes::certificates::{KeyRotation, root_ca};
 
 pub(super) async fn list(service: &KeyRotation) -> ListRouteKeysResponse {
     service.list_route_keys(Request::new(Default::default())).await.unwrap().into_inner()

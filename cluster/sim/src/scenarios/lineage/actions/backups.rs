@@ -1,17 +1,17 @@
 //! Moves, backups, restores and checks.
 
 use itertools::Itertools;
-use tonic::Request;
-
-use super::{Operator, Outcome};
-use crate::api::backup_control_server::BackupControl;
-use crate::api::volume_control_server::VolumeControl;
-use crate::api::{
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::volume_control_server::VolumeControl;
+use skep_cluster_api::{
     BackupConsistency, BackupPolicy, BackupRetention, StartCheckRequest, StartOperationRequest, StartRestoreRequest,
     StartRestoreResponse, VolumeCopy, VolumeOperationKind, VolumePhase,
 };
-use crate::sim::lineage::oracle::Invariant;
-use crate::sim::lineage::swarm::{DAY, TARGET};
+use tonic::Request;
+
+use super::{Operator, Outcome};
+use crate::scenarios::lineage::oracle::Invariant;
+use crate::scenarios::lineage::swarm::{DAY, TARGET};
 
 fn request(kind: VolumeOperationKind, copy: &VolumeCopy) -> StartOperationRequest {
     StartOperationRequest {

@@ -1,18 +1,16 @@
 //! Actions that put data where the swarm's records do not expect it.
 
 use itertools::Itertools;
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{DataIdentity, NodeCondition, RemoveNodeRequest, ResumeBackupsRequest};
+use skep_cluster_manager::volumes::existing;
+use skep_cluster_model::env::Random;
 use tonic::Request;
 
 use super::{Operator, Outcome};
-use crate::api::NodeCondition;
-use crate::api::backup_control_server::BackupControl;
-use crate::api::control_server::Control;
-use crate::api::{DataIdentity, RemoveNodeRequest, ResumeBackupsRequest};
-use crate::env::Random;
-use crate::sim::lineage::oracle::Files;
-use crate::sim::lineage::oracle::Slot;
-use crate::sim::lineage::steps::{Host, Volume};
-use crate::volumes::existing;
+use crate::scenarios::lineage::oracle::{Files, Slot};
+use crate::scenarios::lineage::steps::{Host, Volume};
 
 /// What a host keeps when it leaves the swarm.
 fn after_leaving(mut host: Host) -> Host {

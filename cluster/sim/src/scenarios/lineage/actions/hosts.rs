@@ -1,14 +1,14 @@
 //! Actions on nodes, clocks and whole swarms.
 
+use skep_cluster_api::backup_control_server::BackupControl;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{AcceptLossRequest, RemoveNodeRequest, ResumeBackupsRequest};
 use tonic::Request;
 
 use super::{Operator, Outcome};
-use crate::api::backup_control_server::BackupControl;
-use crate::api::control_server::Control;
-use crate::api::{AcceptLossRequest, RemoveNodeRequest, ResumeBackupsRequest};
-use crate::sim::lineage::oracle::{Invariant, Slot};
-use crate::sim::lineage::steps::Disk;
-use crate::sim::lineage::swarm::{DAY, Swarm};
+use crate::scenarios::lineage::oracle::{Invariant, Slot};
+use crate::scenarios::lineage::steps::Disk;
+use crate::scenarios::lineage::swarm::{DAY, Swarm};
 
 impl Operator {
     /// Sometimes the next step follows before the leader has reacted.

@@ -8,12 +8,12 @@ mod services;
 use std::sync::Arc;
 
 use itertools::Itertools;
+use skep_cluster_model::env::Random;
 
 use super::Release;
 use super::oracle::Oracle;
 use super::swarm::Swarm;
-use crate::env::Random;
-use crate::sim::World;
+use crate::World;
 
 /// The error is why the action was refused, failed, or had nothing to work on.
 type Outcome<T = ()> = Result<T, String>;

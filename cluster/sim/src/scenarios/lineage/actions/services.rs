@@ -1,15 +1,15 @@
 //! Actions on services.
 
 use itertools::Itertools;
+use skep_cluster_api::control_server::Control;
+use skep_cluster_api::{BackupPolicy, CreateServiceRequest};
+use skep_cluster_model::testing::scale;
+use skep_cluster_model::{Mode, Mount, ReplicatedJob, Service, ServiceSpec, UpdateConfig, UpdateOrder};
 use tonic::Request;
 
 use super::{Operator, Outcome};
-use crate::api::control_server::Control;
-use crate::api::{BackupPolicy, CreateServiceRequest};
-use crate::model::{Mode, Mount, ReplicatedJob, Service, ServiceSpec, UpdateConfig, UpdateOrder};
-use crate::sim::lineage::oracle::REFUSAL;
-use crate::sim::scale;
-use crate::sim::volumes::{labelled, stateful};
+use crate::scenarios::lineage::oracle::REFUSAL;
+use crate::scenarios::volumes::{labelled, stateful};
 
 const APPLICATIONS: [char; 3] = ['a', 'b', 'c'];
 /// Services often have the same volume names.

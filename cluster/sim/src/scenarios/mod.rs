@@ -1,0 +1,36 @@
+//! The tests that run on the simulated swarms.
+
+mod addresses;
+mod admission;
+mod alerts;
+mod canary;
+mod clocks;
+mod crashes;
+mod cron;
+mod data_rules;
+mod drains;
+mod faults;
+mod heartbeats;
+mod inventory;
+mod jobs;
+mod lineage;
+mod live;
+mod moves;
+mod order;
+mod placement;
+mod platform;
+mod previous_release;
+mod problems;
+mod protection;
+mod release_stages;
+mod releases;
+mod routes;
+mod services;
+mod single;
+mod together;
+mod tunnels;
+mod update;
+mod verdicts;
+mod volume_identity;
+mod volume_operations;
+mod volumes;
