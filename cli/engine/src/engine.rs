@@ -93,3 +93,11 @@ impl Engine {
         }
     }
 }
+
+/// For a blocking operation that has to call the agent.
+pub(crate) fn block_on_new_runtime<T>(future: impl Future<Output = T>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let start_error =
+        |error| Error::new(crate::ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
+    Ok(runtime.map_err(start_error)?.block_on(future))
+}

@@ -82,6 +82,40 @@ fn node_that_the_leader_has_not_reached_prunes_no_named_volume() {
     wait_output(node, "volume prune -af", "data");
 }
 
+/// A swarm of two nodes, of which the worker has the unused volume `shop_data`, and has heard that no service needs it.
+fn swarm_with_unused_data() -> Lab {
+    let lab = Lab::new(2).unwrap();
+    swarm::form(&lab, 1);
+    skep(lab.node(2), "volume create first").ok();
+    wait_output(lab.node(2), "volume prune -af", "first");
+    import(lab.node(2), "shop_data", "orders");
+    lab
+}
+
+#[test]
+fn node_whose_agent_is_dead_prunes_no_volume_that_a_deploy_names_meanwhile() {
+    let lab = swarm_with_unused_data();
+    let (one, two) = (lab.node(1), lab.node(2));
+    skep(two, "volume create unused").ok();
+    two.kill_agent();
+    deploy(one, "-d", "shop", &stack_with(&["db"])).ok();
+    assert_warns(&skep(two, "volume prune -af"), &["volume shop_data was kept", "not in contact with the leader"]);
+
+    two.start_agent().unwrap();
+    wait_output(two, "volume prune -af", "unused");
+    assert_eq!(read(two, "shop_data"), "orders");
+}
+
+#[test]
+fn node_without_a_leader_prunes_no_named_volume_but_removes_one_by_name() {
+    let lab = swarm_with_unused_data();
+    let two = lab.node(2);
+    lab.node(1).kill_agent();
+    wait_output(two, "info", "Error:");
+    assert_warns(&skep(two, "volume prune -af"), &["volume shop_data was kept", "skep volume rm"]);
+    skep(two, "volume rm shop_data").ok();
+}
+
 #[test]
 fn prune_keeps_a_volume_that_a_running_release_will_mount() {
     let lab = Lab::new(1).unwrap();

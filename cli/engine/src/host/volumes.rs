@@ -1,5 +1,6 @@
 //! Volumes: create, inspect, list, remove, prune.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,9 @@ use crate::docker::{reject_unknown_fields, volume as docker};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::filters::Filters;
+
+const NO_CONTACT: &str = "this node's agent is not in contact with the leader, so a new service may need it. Prune again when \
+                          `skep node ls` shows the node as Ready, or remove the volume with `skep volume rm`";
 
 /// Selects the unused volumes to prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -155,20 +159,29 @@ impl Engine {
         let (includes_named, used_volumes) = (request.includes_named_volumes()?, self.volumes_of_containers()?);
         let mut volumes = self.runtime()?.volumes().list()?;
         volumes.retain(|volume| request.selects(volume, includes_named) && !used_volumes.contains(&volume.name));
-        let format_note = |volume: &Volume| {
-            Some(format!("volume {} was kept: {}", volume.name, self.reason_to_keep(volume, protected_volumes)?))
-        };
+        let reason_to_keep = self.prune_guard(protected_volumes);
+        let format_note =
+            |volume: &Volume| Some(format!("volume {} was kept: {}", volume.name, reason_to_keep(volume)?));
         Ok(volumes.iter().filter_map(format_note).collect())
     }
 
-    fn reason_to_keep(&self, volume: &Volume, protected_volumes: &BTreeSet<String>) -> Option<String> {
-        let protection_reason = self.runtime().and_then(|runtime| reason_to_keep(&runtime, volume));
-        let protection_reason = protection_reason.unwrap_or_else(|error| error.to_string());
-        let in_use_reason =
-            || protected_volumes.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned());
-        Some(protection_reason)
-            .filter(|protection_reason| !protection_reason.is_empty() && self.is_in_swarm())
-            .or_else(in_use_reason)
+    /// Returns the function that says why one prune must keep a volume.
+    fn prune_guard(&self, protected_volumes: &BTreeSet<String>) -> impl Fn(&Volume) -> Option<String> {
+        let is_in_contact = LazyCell::new(|| self.is_in_contact_with_leader());
+        move |volume| {
+            if self.is_in_swarm() {
+                let reason = self.runtime().and_then(|runtime| reason_to_keep(&runtime, volume));
+                let reason = reason.unwrap_or_else(|error| error.to_string());
+                if !reason.is_empty() {
+                    return Some(reason);
+                }
+                // A deploy may have named the volume since the leader last reached this node.
+                if !volume.anonymous && !*is_in_contact {
+                    return Some(NO_CONTACT.to_owned());
+                }
+            }
+            protected_volumes.contains(&volume.name).then(|| "a service or a volume operation needs it".to_owned())
+        }
     }
 
     fn volumes_of_containers(&self) -> Result<BTreeSet<String>> {
@@ -191,9 +204,8 @@ impl Engine {
             await_kept_volumes(&self.runtime()?);
         }
         let runtime = self.runtime()?;
-        let is_selected = |volume: &Volume| {
-            request.selects(volume, includes_named) && self.reason_to_keep(volume, protected_volumes).is_none()
-        };
+        let reason_to_keep = self.prune_guard(protected_volumes);
+        let is_selected = |volume: &Volume| request.selects(volume, includes_named) && reason_to_keep(volume).is_none();
         let selected_volumes = runtime.volumes().list()?.into_iter().filter(is_selected);
         let size_by_name: BTreeMap<String, u64> =
             selected_volumes.map(|volume| (volume.name, directory_size(&volume.mountpoint).disk_bytes)).collect();

@@ -4,6 +4,7 @@
 mod address_change;
 mod certificate;
 pub(super) mod connectivity;
+mod info;
 mod metrics;
 mod quorum;
 mod raft_probe;
@@ -19,7 +20,7 @@ use futures::future::join3;
 use skep_cluster_agent::{Agent, AgentConfig, HealthState};
 use skep_cluster_api::control_client::ControlClient;
 use skep_cluster_api::dispatcher_client::DispatcherClient;
-use skep_cluster_api::{self as api, InfoResponse, InitResponse, JoinResponse, LocalState, SessionMessage};
+use skep_cluster_api::{self as api, InitResponse, JoinResponse, SessionMessage};
 use skep_cluster_manager::ca::ExternalCaClient;
 use skep_cluster_manager::images::ImageExchange;
 use skep_cluster_model::env::Clock;
@@ -201,71 +202,6 @@ impl ActiveNode {
     /// The connections to the managers.
     pub(super) fn managers(&self) -> Arc<Managers> {
         self.managers.clone()
-    }
-
-    /// The swarm's part of `skep info`.
-    pub(super) fn swarm_info(&self) -> InfoResponse {
-        let node_state = self.state().clone();
-        let manager = self.manager.borrow().clone();
-        let certificate_error = self.certificate_error().unwrap_or_default();
-        let errors = [certificate_error, get_locked_string(&self.error), get_locked_string(&self.worker_error)];
-        let error = errors.into_iter().filter(|error| !error.is_empty()).collect::<Vec<_>>().join("; ");
-        let is_raft_member = manager
-            .as_ref()
-            .is_none_or(|running_manager| *running_manager.watch_raft_membership().borrow() == Membership::Member);
-        let mut info = InfoResponse {
-            node_id: node_state.node_id.clone(),
-            node_addr: node_state.data_path_addr.clone(),
-            cluster_id: node_state.cluster_id.clone(),
-            control_available: manager.is_some(),
-            managers: self.managers.known_managers(),
-            unlock_version: self.files.keys().autolock_version(),
-            error,
-            ..InfoResponse::default()
-        };
-        info.set_state(match (is_raft_member, info.error.is_empty()) {
-            (_, false) => LocalState::Error,
-            (true, true) => LocalState::Active,
-            (false, true) => LocalState::Pending,
-        });
-        // Only the first error is reported, so check root causes before the errors that they lead to.
-        if info.error.is_empty() {
-            info.error = get_locked_string(&self.address_error);
-        }
-        if info.error.is_empty() {
-            info.error = manager.as_ref().map(|manager| manager.address_error()).unwrap_or_default();
-        }
-        if info.error.is_empty() {
-            info.error = manager.as_ref().and_then(|manager| manager.term_error()).unwrap_or_default();
-        }
-        if info.error.is_empty() {
-            info.error = self.session_error.borrow().clone().unwrap_or_default();
-        }
-        if let Some(manager) = manager {
-            if info.error.is_empty() {
-                info.error = manager.raft().storage_error().unwrap_or_default();
-            }
-            let view = manager.raft().view();
-            let manager_count = view.nodes().values().filter(|node| node.role == NodeRole::Manager).count();
-            info.is_leader = manager.raft().leadership().borrow().leading;
-            info.node_count = u32::try_from(view.nodes().len()).unwrap_or(u32::MAX);
-            info.manager_count = u32::try_from(manager_count).unwrap_or(u32::MAX);
-            info.external_cas = view.cluster().map(|cluster| cluster.spec.external_cas.clone()).unwrap_or_default();
-            info.set_placement_strategy(view.cluster().map(|cluster| cluster.placement_strategy()).unwrap_or_default());
-            info.error = match &*manager.watch_raft_membership().borrow() {
-                Membership::Joining(reason) if info.error.is_empty() && info.state() == LocalState::Pending => {
-                    reason.clone()
-                }
-                _ => info.error,
-            };
-        }
-        if info.error.is_empty() {
-            info.error = skep_cluster_model::Node::disk_error_message(&self.health.condition(self.clock().instant()).1);
-        }
-        if info.error.is_empty() {
-            info.error = get_locked_string(&self.snapshot_error);
-        }
-        info
     }
 
     /// Responds to an init or join request once the node is ready in the requested role.

@@ -6,8 +6,7 @@ use skep_runtime::{Attach, Runtime, Session};
 
 use super::leases::Lease;
 use super::{CreateContainer, CreateProgress, RemoveContainer};
-use crate::ErrorKind;
-use crate::engine::Engine;
+use crate::engine::{Engine, block_on_new_runtime};
 use crate::error::{Error, Result};
 
 /// A container that was created and can be started.
@@ -86,10 +85,4 @@ impl NewContainer {
         }
         error.into()
     }
-}
-
-fn block_on_new_runtime<T>(future: impl Future<Output = T>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let start_error = |error| Error::new(ErrorKind::Internal, format!("cannot start the async runtime: {error}"));
-    Ok(runtime.map_err(start_error)?.block_on(future))
 }
