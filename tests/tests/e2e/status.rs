@@ -228,7 +228,9 @@ fn status_fails_on_node_that_cannot_check_the_swarm() {
 
 #[test]
 fn commands_and_flags_in_status_remedies_exist() {
-    let files = fs::read_dir(format!("{REPOSITORY}/cluster/src/problems")).unwrap().map(|entry| entry.unwrap().path());
+    let files = fs::read_dir(format!("{REPOSITORY}/cluster/manager/src/status/problems"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     let source: String = files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect();
     let commands: Vec<&str> = source.split("`skep ").skip(1).filter_map(|rest| rest.split('`').next()).collect();
     assert!(commands.len() > 30, "{commands:?}");

@@ -150,7 +150,9 @@ fn prune_keeps_volumes_of_stopped_service_and_its_previous_spec() {
     skep(node, "service update -d --mount-rm /data db").ok();
     assert_keeps("volume prune -af --all-nodes");
     node.stop_agent();
-    assert_keeps("volume prune -af");
+    let pruned = skep(node, "volume prune -af");
+    assert!(pruned.stderr.contains("volume data was kept: it has the data of db.1"), "{pruned}");
+    assert_eq!(names(node), ["data"], "{pruned}");
     node.start_agent().unwrap();
     swarm::wait_leader(&lab);
     skep(node, "service rm db").ok();

@@ -102,6 +102,10 @@ fn node_whose_agent_is_dead_prunes_no_volume_that_a_deploy_names_meanwhile() {
     assert_warns(&skep(two, "volume prune -af"), &["volume shop_data was kept", "not in contact with the leader"]);
 
     two.start_agent().unwrap();
+    wait_until(LIMIT, "the leader's list of volumes", || {
+        let list = fs::read_to_string(two.root.join("volumes/.kept.json")).unwrap();
+        list.contains("shop_data").then_some(()).ok_or(list)
+    });
     wait_output(two, "volume prune -af", "unused");
     assert_eq!(read(two, "shop_data"), "orders");
 }
