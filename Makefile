@@ -35,10 +35,12 @@ TEST_PROGRAMS := --lib --bin skep --bin skep-client --test '*'
 EVERYTHING := --lib --bins --tests --examples
 TOOLS := .ci/with-tools
 RUN_TESTS := $(LINTED) .ci/test --locked --cargo-profile quick
-HOST_TESTS := $(RUN_TESTS) --workspace $(TEST_PROGRAMS) -E 'not (binary(missing_modules) | binary(e2e) & test(/::(in_vm|extended)::/))'
+HOST_TESTS := $(RUN_TESTS) --workspace $(TEST_PROGRAMS) -E
+ON_THE_HOST := not (binary(missing_modules) | binary(e2e) & test(/::(in_vm|extended)::/))
+LONG = test(/^($(shell grep '^[a-z]' tests/long-tests.txt | paste -sd '|'))$$/)
 E2E := $(RUN_TESTS) --workspace --test e2e -- --skip ::in_vm::
 VM := $(LINTED) "$(QUICK)/skep-vm"
-PARTS := host old-kernel clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
+PARTS := long host old-kernel clients macos upgrades vm-containers vm-networks vm-balancing dist-x86_64 dist-aarch64 reproducible vagrant packages
 SCRIPTS := .ci/* .github/{in-debian,sign} cli/packaging/{*.sh,cargo-for,dist,notices,package,release-notes,repository,sbom,sign} \
 	cli/dashboard/xterm/fetch docs/site/build \
 	cli/packaging/deb/*.{postinst,postrm,prerm} vagrant/provision.sh tests/clients/*.sh tests/server/server tests/vagrant/{host,make-box}
@@ -140,7 +142,7 @@ e2e: $(if $(EXTENDED),deps-all,deps) ## end-to-end tests with a current binary: 
 	$(if $(EXTENDED),SKEP_TEST_ALL=1) $(TOOLS) $(E2E) $(if $(EXTENDED),,--skip ::extended::) $(TEST)
 
 test: deps compiled ## unit tests, the lab, Debian's docker CLI and Compose, and two virtual machines
-	@.ci/timed "crate and end-to-end tests" $(TOOLS) $(HOST_TESTS)
+	@.ci/timed "crate and end-to-end tests" $(TOOLS) $(HOST_TESTS) '$(ON_THE_HOST) & not $(LONG)'
 	@# Not beside the other tests: emulated nodes that lack CPU time miss their heartbeats.
 	@.ci/timed "virtual machines" $(TOOLS) $(VM) smoke labels
 
@@ -149,8 +151,11 @@ test-all: $(addprefix test-all-,$(or $(PART),$(PARTS))) ## all tests, or parts t
 # Tests never sign with the publisher's key.
 $(PARTS:%=test-all-%) test-vagrant: export SIGNING_KEY :=
 
+test-all-long: deps compiled
+	@$(TOOLS) $(HOST_TESTS) '$(LONG)'
+
 test-all-host: deps-all compiled
-	SKEP_TEST_ALL=1 $(TOOLS) $(HOST_TESTS)
+	@SKEP_TEST_ALL=1 $(TOOLS) $(HOST_TESTS) '$(ON_THE_HOST) & not $(LONG)'
 
 # ID-mapped mounts, seccomp notifications, and joining a mount namespace need a newer kernel. So does the harness of the demo's tests.
 NEW_KERNEL_TESTS := userns:: oci_user_namespace_maps oci_spec_file_system_cases oci_seccomp_notify or_existing_mount_namespace \

@@ -16,6 +16,14 @@ fn cve_table_names_existing_tests() {
     assert_held(&read("tests/tests/e2e/escapes.rs").replace("//! ", ""));
 }
 
+#[test]
+fn every_test_in_the_list_of_long_tests_exists() {
+    let everything: String = members().iter().flat_map(|member| sources(member)).map(|path| read(&path)).collect();
+    for name in read("tests/long-tests.txt").lines().filter(|line| !line.starts_with('#')) {
+        assert!(everything.contains(name.rsplit("::").next().unwrap()), "no test is called {name}");
+    }
+}
+
 /// Asserts that everything named in a table's last column exists.
 fn assert_held(table: &str) {
     let rows: Vec<&str> = table
