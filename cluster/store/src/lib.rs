@@ -33,7 +33,6 @@ mod view;
 mod volume_data;
 mod volumes;
 
-#[cfg(any(test, feature = "testing"))]
 pub use self::batch::TRANSACTION_BYTES_MAX;
 use std::sync::Arc;
 

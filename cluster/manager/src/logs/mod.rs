@@ -8,7 +8,6 @@ mod target;
 mod tunnels;
 
 pub use broker::LogBroker;
-#[cfg(any(test, feature = "testing"))]
 pub use broker::NODE_DEPTH;
 pub use reader::LogOutput;
 pub(crate) use target::LogTarget;

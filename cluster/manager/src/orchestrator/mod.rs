@@ -25,7 +25,6 @@ pub(crate) mod task;
 pub(crate) mod update;
 mod volumes;
 
-#[cfg(any(test, feature = "testing"))]
 pub use reaper::ORPHAN_AFTER_NS as REAPER_ORPHAN_AFTER_NS;
 use std::collections::BTreeSet;
 
